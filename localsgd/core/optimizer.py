@@ -24,7 +24,7 @@ from localsgd.core import optimizer_wiring as wiring
 from localsgd.core.attributes import is_forwarded, set_forwarded
 from localsgd.core.averager import ModelAverager
 from localsgd.core.companions import Companion
-from localsgd.core.optimizer_wiring import GradientStage, OwnOptimizer, Rate, State, Writes
+from localsgd.core.optimizer_wiring import GradientStage, OwnOptimizer, Rate, State, WriteDetector
 from localsgd.core.protocols import (
     ArrayOptimizer,
     Averager,
@@ -87,7 +87,7 @@ class PostLocalSGDOptimizer:
     # Only if the program has written the optimizer, for plain arrays.
     _own_optimizer: OwnOptimizer | None = None
     # Only if a write to the weights could do harm.
-    _writes: Writes | None = None
+    _writes: WriteDetector | None = None
     _forwards_attributes = True
 
     def __init__(

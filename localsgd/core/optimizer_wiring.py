@@ -17,6 +17,7 @@ from localsgd.core.options.own_optimizer import OwnOptimizer
 from localsgd.core.options.several_optimizers import as_one, has_plain_arrays, optimizers_in
 from localsgd.core.options.uneven import uneven
 from localsgd.core.options.warmup import average_in_step
+from localsgd.core.options.write_detector import WriteDetector
 from localsgd.core.options.writes import Writes
 from localsgd.core.protocols import Correcting
 from localsgd.core.refusals.inner_steps import watch_inner_steps
@@ -33,7 +34,7 @@ __all__ = [
     "OwnOptimizer",
     "Rate",
     "State",
-    "Writes",
+    "WriteDetector",
     "attach_options",
     "checked_optimizer",
     "metrics_of",
@@ -102,7 +103,7 @@ def attach_options(training: PostLocalSGDOptimizer, state: State) -> None:
 
 def _watch_writes(training: PostLocalSGDOptimizer, core: ModelAverager) -> None:
     writes = Writes(core, ArrayWeights(core, training.optim, training._own_optimizer))
-    training._writes = writes
+    training._writes = writes.detector
     training._stages.attach("writes", writes)
     training._stages.attach("announced_writes", writes.announce_with_gradients)
 

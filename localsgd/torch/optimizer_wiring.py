@@ -116,7 +116,7 @@ def attach_options(
 def connect_stage(training: PostLocalSGDOptimizer, stage: GradientStage) -> None:
     """Gives a stage the training's parameters and buffers. Collective."""
     stage.include_optimizer()
-    stage.writes = training._tracking.watch_writes(training)
+    stage.writes = training._tracking.watch_writes(training).detector
     comm = training.comm
     if comm is NON_MEMBER or not (comm.size > 1 or comm.growable or comm.joining):
         return

@@ -1,4 +1,4 @@
-"""``ArrayWeights``: the weights of a numpy training, for ``Writes``."""
+"""``ArrayWeights``: the weights of a numpy training, for ``WriteDetector``."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """``Writes``: lets all workers continue from a model that the program has loaded or restored.
 
 Otherwise synchronous workers would train different models, and an outer step would take the
-difference for progress, which its momentum repeats. The inputs are samples of the weights
-(``replacements.py``) and, in PyTorch, calls of ``load_state_dict``.
+difference for progress, which its momentum repeats. ``write_detector.py`` notices such a write.
 
 A write is not collective, so a worker tells the others in its next collective. A training without
 writes sends no further message:
@@ -14,202 +13,63 @@ writes sends no further message:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any
 
 from localsgd.arrays import Arena
 from localsgd.comm import NON_MEMBER, MismatchError, NotFiniteError
-from localsgd.comm.communicator import Array
 from localsgd.comm.errors import name_ranks
 from localsgd.comm.support.log import log
 from localsgd.core.averager import ModelAverager
-from localsgd.core.options.replacements import Replacements
+from localsgd.core.options.write_detector import Report, Weights, WriteDetector
 from localsgd.core.refusals.replicas import first_unequal
 from localsgd.core.stages import Calls
 
 if TYPE_CHECKING:
     from localsgd.core.optimizer import PostLocalSGDOptimizer
 
-# The entry in an averager's state for a write of which the other workers have not learned yet.
-REPLACED = "weights were replaced"
 _LABEL = "a restart after load_state_dict() of the model, which all ranks must call"
 
 
-class Weights(Protocol):
-    """A training's model, in numpy or in PyTorch."""
-
-    @property
-    def has_notes(self) -> bool:
-        """Whether the program has read or loaded a state dict since the last step."""
-
-    @property
-    def is_behind(self) -> bool:
-        """Whether samples are still on a device."""
-
-    def sample(self, receive: Callable[[Array], object]) -> None:
-        """Passes on a sample of the current values, perhaps later, but in the order of calls."""
-
-    def wait(self) -> None:
-        """Passes on all samples that are still on a device."""
-
-    def is_loaded(self) -> bool | None:
-        """Whether a load since the last step has changed the values; None without any load."""
-
-    def forget_loads(self) -> None: ...
-
-    def arenas(self) -> AbstractContextManager[Sequence[Arena]]:
-        """A block with the trained values."""
-
-    def share_untrained(self) -> None:
-        """Gives all workers the first one's frozen values and buffers. Collective."""
-
-
-class _Report(NamedTuple):
-    """What a rank knows of its writes.
-
-    Attributes:
-        is_replaced: whether it has other weights than training has left.
-        is_loaded: whether a load has done that.
-        load_step: the step of its last load, also of one that changed nothing; -1 for none.
-    """
-
-    is_replaced: bool = False
-    is_loaded: bool = False
-    load_step: int = -1
-
-
 class Writes:
-    """The stage that watches one training. Without an anchor, it serves only synchronous steps."""
+    """The stage that tells all ranks of a write, and lets them continue from the new weights."""
 
     def __init__(self, averager: ModelAverager, weights: Weights) -> None:
+        self.detector = WriteDetector(averager, weights)
         self._averager = averager
-        self.weights = weights
-        # The safeguards of the auto-tuner restart its rounds.
-        self._has_anchor = averager.rule.keeps_arrays and not averager.rule.policy.adjusts
-        # An asynchronous rule changes the weights between steps itself.
-        self._always_samples = self._has_anchor and averager.rule.is_collective
-        self._replacements = Replacements()
-        self._report = _Report()
-        # The step, the rounds and the parameters at the last sample. If the program changes them
-        # itself, the next sample cannot be compared with it.
-        self._sampled: object = None
-        self._has_looked = False
-        self._has_news = False
+        self._weights = weights
         self._has_logged = False
-
-    # What a rank sees; nothing here is collective
-
-    def notes(self) -> dict[str, bool]:
-        """What the averager's state needs. It waits for a device."""
-        is_pending = self._has_anchor and (self._is_written() or self.has_news())
-        return {REPLACED: True} if is_pending else {}
-
-    def _is_written(self) -> bool:
-        """Whether the samples show a write since the last step, which may still be undone."""
-        rule = self._averager.rule
-        samples: list[Array] = []
-        if self._sampled == (rule.counting.step, rule.rounds.count, rule.trained.known):
-            self.weights.sample(samples.append)
-        self.weights.wait()
-        return any(map(self._replacements.is_replaced_by, samples))
-
-    def reset(self) -> None:
-        """Call it when the program restarts the rounds itself."""
-        self.weights.forget_loads()
-        self.resume({})
-
-    def resume(self, state: Mapping[str, Any]) -> None:
-        """Call it with an averager's state, after that was loaded."""
-        self.weights.wait()
-        if not self._is_synchronous:
-            self.weights.forget_loads()
-        self._replacements = Replacements()
-        self._report = _Report(bool(state.get(REPLACED, False)))
-        self._has_looked = False
-        self._has_news = False
-
-    def record_loads(self) -> None:
-        """Call it before a step or a round changes the weights."""
-        is_loaded = self.weights.is_loaded()
-        self.weights.forget_loads()
-        if is_loaded:
-            self._report = _Report(True, True, self._averager.step)
-        elif is_loaded is not None and not self._report.is_loaded:
-            self._report = self._report._replace(load_step=self._averager.step)
-
-    def forget_harmless_load(self, is_harmful: Callable[[], bool]) -> None:
-        """For a rule that judges the size of writes itself."""
-        if self._report.is_replaced and not is_harmful():
-            self._report = self._report._replace(is_replaced=False, is_loaded=False)
-
-    @property
-    def _is_synchronous(self) -> bool:
-        averager = self._averager
-        return averager.rule.policy.averages_gradients and averager.comm.size > 1
-
-    def _look(self) -> None:
-        self._has_looked = True
-        rule = self._averager.rule
-        if self.weights.has_notes:
-            self.record_loads()
-        if self._report.is_replaced and not rule.is_collective:
-            raise ValueError(
-                "asynchronous training cannot continue from weights that load_state_dict() has "
-                "replaced: load the optimizer's state too, or start a new training from them"
-            )
-        if self._always_samples or self._is_synchronous:
-            if self._sampled != (rule.counting.step, rule.rounds.count, rule.trained.known):
-                self.weights.wait()
-                self._replacements = Replacements()
-            self.weights.sample(self._judge)
-
-    def _judge(self, sample: Array) -> None:
-        if self._replacements.before_step(sample):
-            self._report = self._report._replace(is_replaced=True)
-
-    def _remember(self, *, had_round: bool, keeps_sample: bool = False) -> None:
-        self._has_looked = False
-        if self._always_samples or self._is_synchronous:
-            rule = self._averager.rule
-            self._sampled = rule.counting.step, rule.rounds.count, rule.trained.known
-            if not keeps_sample:
-                self.weights.sample(partial(self._replacements.after_step, had_round))
-
-    def has_news(self) -> bool:
-        return self._report.is_replaced or bool(self.weights.is_loaded())
-
-    def receive_news(self) -> None:
-        self._has_news = True
 
     # The stages
 
     def __call__(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
         averager = self._averager
+        detector = self.detector
         if averager.comm is NON_MEMBER:
             return calls
-        is_for_warmup = not (self._has_anchor or averager.rule.policy.adjusts)
-        if is_for_warmup and (training.gradients is None or not self._is_synchronous):
+        is_for_warmup = not (detector.has_anchor or averager.rule.policy.adjusts)
+        if is_for_warmup and (training.gradients is None or not detector.is_synchronous):
             return calls
 
         def step(*args: Any, **kwargs: Any) -> Any:
-            if not self._has_looked:
-                self._look()
-            if self._has_news:
+            if not detector.has_looked:
+                detector.look()
+            if detector.was_told:
                 self._reunite()
             return calls.step(*args, **kwargs)
 
         def counted(count: Callable[[], object]) -> object:
             # The optimizer takes no step if this worker skips it or is out of data.
-            if not self._has_looked:
-                self._look()
-            if self._has_news:
+            if not detector.has_looked:
+                detector.look()
+            if detector.was_told:
                 self._reunite()
-            had_round = self._count_or_restart(count) if self._always_samples else count()
-            self._remember(had_round=bool(had_round))
-            if is_for_warmup and not self._is_synchronous:
+            had_round = self._count_or_restart(count) if detector.always_samples else count()
+            detector.remember(had_round=bool(had_round))
+            if is_for_warmup and not detector.is_synchronous:
                 training._stages.invalidate()
             return had_round
 
@@ -223,16 +83,17 @@ class Writes:
 
     def announce_with_gradients(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
         """The stage for numpy, in which ``step`` averages the gradients."""
+        detector = self.detector
         if training.gradients is None or self._averager.comm is NON_MEMBER:
             return calls
-        if not (self._averager.rule.policy.adjusts or self._is_synchronous):
+        if not (self._averager.rule.policy.adjusts or detector.is_synchronous):
             return calls
 
         def announced(call: Callable[..., Any], *args: Any) -> Any:
-            if not self._is_synchronous:
+            if not detector.is_synchronous:
                 return call(*args)
-            self._look()
-            if self._report.is_replaced:
+            detector.look()
+            if detector.report.is_replaced:
                 self._interrupt()
             else:
                 try:
@@ -256,7 +117,8 @@ class Writes:
     def _count_or_restart(self, count: Callable[[], object]) -> object:
         rule = self._averager.rule
         failure = None
-        if not ((self._report.is_replaced or self.weights.is_behind) and self._announce()):
+        may_have_write = self.detector.report.is_replaced or self._weights.is_behind
+        if not (may_have_write and self._announce()):
             try:
                 return count()
             except MismatchError as error:
@@ -284,43 +146,44 @@ class Writes:
         if rule.next_group() is not rule.comm:
             return False
         if not rule.runs_in_background:
-            self.weights.wait()
+            self._weights.wait()
         if self._sends_nan:
-            rule.rounds.is_stale = self._report.is_replaced
+            rule.rounds.is_stale = self.detector.report.is_replaced
             return False
-        if self._report.is_replaced:
+        if self.detector.report.is_replaced:
             self._interrupt()
-        return self._report.is_replaced
+        return self.detector.report.is_replaced
 
     def _flush(self, flush: Callable[[], object]) -> object:
         rule = self._averager.rule
-        self.record_loads()
-        if not (self._always_samples or self._is_synchronous) or not rule.trained.has_started:
+        detector = self.detector
+        detector.record_loads()
+        if not (detector.always_samples or detector.is_synchronous) or not rule.trained.has_started:
             return flush()
-        is_written = self._is_written()
+        is_written = detector.is_written()
         label = f"flush after step {rule.step}"
         with rule.policy.communicating():
-            found = rule.comm.collect_ranks([is_written, *self._report], label=label)
-        reports = [_Report(*report) for _, *report in found]
+            found = rule.comm.collect_ranks([is_written, *detector.report], label=label)
+        reports = [Report(*report) for _, *report in found]
         # If all have swapped in a moving average, only the next step shows whether it stays.
         waits = all(is_written for is_written, *_ in found) and not rule.runs_in_background
         if not waits:
             pairs = zip(found, reports, strict=True)
             reports = [own._replace(is_replaced=own.is_replaced or seen[0]) for seen, own in pairs]
-        has_met = self._reunite(reports) if self._is_synchronous else self._restart(reports)
+        has_met = self._reunite(reports) if detector.is_synchronous else self._restart(reports)
         had_round = flush()
-        self._remember(had_round=True, keeps_sample=waits and not has_met)
+        detector.remember(had_round=True, keeps_sample=waits and not has_met)
         return had_round
 
-    def _reports(self, label: str) -> list[_Report]:
+    def _reports(self, label: str) -> list[Report]:
         """Those of all ranks."""
         rule = self._averager.rule
-        self.weights.wait()
+        self._weights.wait()
         with rule.policy.communicating():
-            found = rule.comm.collect_ranks([*self._report], label=label)
-        return [_Report(*report) for report in found]
+            found = rule.comm.collect_ranks([*self.detector.report], label=label)
+        return [Report(*report) for report in found]
 
-    def _sources(self, reports: Sequence[_Report]) -> list[int]:
+    def _sources(self, reports: Sequence[Report]) -> list[int]:
         """The workers with the new weights. One may have loaded those that it already had.
 
         Raises:
@@ -330,7 +193,7 @@ class Writes:
         loaders = [rank for rank, report in enumerate(reports) if report.is_loaded]
         since = min((reports[rank].load_step for rank in loaders), default=None)
 
-        def is_source(report: _Report) -> bool:
+        def is_source(report: Report) -> bool:
             return report.is_replaced or (since is not None and report.load_step >= since)
 
         workers = range(comm.size)
@@ -347,7 +210,7 @@ class Writes:
         comm = rule.comm
         rule.rounds.average(comm, arenas, float(comm.rank in sources), "loaded weights")
 
-    def _restart(self, reports: Sequence[_Report]) -> bool:
+    def _restart(self, reports: Sequence[Report]) -> bool:
         """Begins the rounds again from the new weights; False if no worker has any."""
         if not any(report.is_replaced for report in reports):
             return False
@@ -356,7 +219,7 @@ class Writes:
         sources = self._sources(reports)
         # A broadcast of rank 0's weights changes them only on the others.
         sources = sources if 0 in sources else [*range(comm.size)]
-        with self.weights.arenas() as arenas:
+        with self._weights.arenas() as arenas:
             trained = rule.trained.of(arenas)
             frozen = rule.trained.frozen
             rule.reset()
@@ -365,20 +228,20 @@ class Writes:
         self._finish(sources, "so outer momentum starts again")
         return True
 
-    def _reunite(self, reports: Sequence[_Report] | None = None) -> bool:
+    def _reunite(self, reports: Sequence[Report] | None = None) -> bool:
         """Gives synchronous workers the new weights of the first; False if no worker has any."""
         rule = self._averager.rule
         comm = rule.comm
         label = f"{_LABEL}, in step {rule.step + 1}"
         reports = reports or self._reports(label)
-        self._has_news = False
+        self.detector.was_told = False
         if not any(report.is_replaced for report in reports):
             return False
         sources = self._sources(reports)
         if len(sources) == comm.size:
-            self._report = _Report()
+            self.detector.report = Report()
             return True
-        with rule.policy.communicating(), self.weights.arenas() as arenas:
+        with rule.policy.communicating(), self._weights.arenas() as arenas:
             trained = rule.trained.of(arenas)
             if 0 in sources:
                 self._take_mean_of([0], trained)
@@ -389,7 +252,7 @@ class Writes:
                     "on all ranks, or on rank 0, whose weights all then get"
                 )
         if 0 not in sources:
-            self._report = _Report()
+            self.detector.report = Report()
             return True
         if rule.copy_optimizer is None:
             self._finish([0], "so all get the weights of rank 0")
@@ -400,25 +263,25 @@ class Writes:
 
     def share_loads(self) -> None:
         """For a rule that restarts its rounds itself: gives all workers the weights of a load."""
-        self.record_loads()
+        self.detector.record_loads()
         reports = self._reports(_LABEL)
         comm = self._averager.comm
         if not any(report.is_loaded for report in reports):
             return
         sources = self._sources(reports)
         if len(sources) < comm.size:
-            with self.weights.arenas() as arenas:
+            with self._weights.arenas() as arenas:
                 self._take_mean_of(sources, arenas)
-            self.weights.share_untrained()
-        self._report = _Report()
+            self._weights.share_untrained()
+        self.detector.report = Report()
 
     def _finish(self, sources: Sequence[int], outcome: str) -> None:
         comm = self._averager.comm
         is_of_all = len(sources) == comm.size
         if not is_of_all:
-            self.weights.share_untrained()
-        self._report = _Report()
-        self._has_news = False
+            self._weights.share_untrained()
+        self.detector.report = Report()
+        self.detector.was_told = False
         if comm.rank == comm.part == 0 and not self._has_logged:
             where = "" if is_of_all else " on only some workers"
             say = log.info if is_of_all else log.warning

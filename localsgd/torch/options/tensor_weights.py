@@ -1,4 +1,4 @@
-"""``TensorWeights``: the weights of a torch training, for ``Writes``."""
+"""``TensorWeights``: the weights of a torch training, for ``WriteDetector``."""
 
 from __future__ import annotations
 

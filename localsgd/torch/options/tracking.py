@@ -15,7 +15,8 @@ from localsgd.comm import NON_MEMBER
 from localsgd.core.averager import ModelAverager
 from localsgd.core.companions import Companion
 from localsgd.core.options.gradient_stage import warmup_of
-from localsgd.core.options.writes import REPLACED, Writes
+from localsgd.core.options.write_detector import REPLACED
+from localsgd.core.options.writes import Writes
 from localsgd.core.stages import Calls
 from localsgd.data.feed import own_feed
 from localsgd.torch.adapter import adapter_of
@@ -74,7 +75,8 @@ class Tracking:
         if self._writes is None:
             core = training._core_for("gradients")
             self.loads = TensorWeights(core, self._optim, self.start.model)
-            self._writes = training._writes = Writes(core, self.loads)
+            self._writes = Writes(core, self.loads)
+            training._writes = self._writes.detector
             training._stages.attach("writes", self._writes)
         return self._writes
 
@@ -88,7 +90,7 @@ class Tracking:
         self.start.accept_parameters()
         self._warmup.load(notes.get(_HOOK_PASSES, ()))
         if self._writes is not None and self.loads is not None:
-            self._writes.resume(notes)
+            self._writes.detector.resume(notes)
             self.loads.is_resuming = True
 
     def track_flushes(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
@@ -134,7 +136,7 @@ class Tracking:
 
         def begin_again() -> None:
             if self._writes is not None:
-                self._writes.record_loads()
+                self._writes.detector.record_loads()
             if core.rule.keeps_arrays and any(later_uses(core, self, True)):
                 raise ValueError(
                     f"each optimizer must have its own averager, got one for two of them: {core!r}"

@@ -47,7 +47,7 @@ class GuardedRounds:
         # Before a flush, its eval() replaces all weights for a while.
         self._swaps_weights = any(map(is_schedule_free, optimizers))
         self.safeguards = Safeguards(self._averager, self, optimizers, has_levels=has_levels)
-        self._writes = writes
+        self._write_detector = writes.detector
         self.safeguards.share_loads = writes.share_loads
         self._has_looked = False
         params = dict(model.named_parameters())
@@ -132,7 +132,7 @@ class GuardedRounds:
         self._has_looked = True
         if self.safeguards.is_watching:
             self.safeguards.before_step()
-            self._writes.forget_harmless_load(lambda: self.safeguards.is_stale)
+            self._write_detector.forget_harmless_load(lambda: self.safeguards.is_stale)
         else:
             self.safeguards.follow()
 
