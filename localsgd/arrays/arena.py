@@ -295,6 +295,7 @@ class Arena(FlatArrays):
 
     has_memory = True
     checks_start = False
+    residence: ArenaResidence | None = None
 
     def can_divide(self) -> bool:
         """Whether a host's ranks have equal values, of which each can read and write a part."""

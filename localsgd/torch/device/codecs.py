@@ -43,7 +43,7 @@ class DeviceCodec:
         codec = self._codec
         width = self._width(lengths)
         zeros = torch.zeros(width, dtype=torch.float32, device=self._device)
-        chunks = values.float().split([*lengths])
+        chunks = torch.split(values.float(), [*lengths])
         padding = {count: zeros[count:] for count in set(lengths)}
         padded = torch.cat([*chain(*zip(chunks, map(padding.__getitem__, lengths), strict=True))])
         counts = np.subtract.outer(lengths, range(0, width, codec.block)).clip(1, codec.block)
@@ -70,7 +70,7 @@ class DeviceCodec:
         else:
             values = factors * scales
         sizes = chain(*((count, width - count) for count in lengths))
-        return torch.cat(values.view(-1).split([*sizes])[::2])
+        return torch.cat(torch.split(values.view(-1), [*sizes])[::2])
 
     def download(self, rows: Tensor, lengths: Sequence[int], message: Array) -> None:
         """Fills the host's message with rows, for which it waits."""

@@ -11,6 +11,7 @@ from torch import Tensor
 from localsgd.arrays import FlatArrays
 from localsgd.comm.communicator import Communicator
 from localsgd.comm.dtypes import not_finite
+from localsgd.torch.device.captures import watch_captures
 from localsgd.torch.device.compressed import average_on_device, can_run_on
 from localsgd.torch.device.mean import all_finite
 from localsgd.torch.device.side_stream import Outgoing, aside, using
@@ -38,6 +39,7 @@ class Packed:
             held, flats: the parts of the buffer that this rank has, and their values.
             is_stale: as that of ``Protection``.
         """
+        watch_captures()
         self._part = part
         self.buffer = part.flat
         self._held = held

@@ -187,7 +187,7 @@ class Tensors(Arena):
             flats = [stack.enter_context(changing(slot.memory, slot.host)) for slot in slots]
             values = torch.cat(flats)
             average_on_device(values, self._flat, group, options)
-            torch._foreach_copy_(flats, values.split([*map(len, flats)]))
+            torch._foreach_copy_(flats, torch.split(values, [*map(len, flats)]))
 
     def _average_in_pieces(self, group: Communicator, options: Mapping[str, Any]) -> None:
         for piece in self._pieces():
