@@ -24,7 +24,9 @@ Transformations that need the loss, such as ``optax.lbfgs()``, are not supported
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -38,6 +40,9 @@ from localsgd.checks import workers_of
 from localsgd.comm import Communicator
 from localsgd.comm.groups.conversion import CommLike
 from localsgd.jax.device_arrays import DeviceArrays, Leaves, copied
+
+# Other wrappers may run Python in each call, so only this class counts as compiled.
+_Jitted = type(jax.jit(lambda: None))
 
 
 @dataclass
@@ -269,7 +274,10 @@ class TrainStep(Optax):
         """
         super().__init__(state.params, state.tx, comm=comm)
         self._set_state(state.opt_state, 0)
-        self._train_step, self._transformation = train_step, state.tx
+        self._transformation = state.tx
+        self._call = partial(_call_train_step, train_step, self._form)
+        # Around a compiled function, our copies and checks become a part of its computation.
+        self._compiled = jax.jit(self._call) if isinstance(train_step, _Jitted) else None
         # The other fields, such as batch statistics, and random keys that differ between workers.
         rest = state.replace(params=None, opt_state=None, tx=_RECORD)
         self._rest = self._own_keys(_with_copies(rest), 0)
@@ -291,23 +299,20 @@ class TrainStep(Optax):
             TypeError: if it returns no state to which it has applied gradients.
             ValueError: if it has applied them twice, or has changed a parameter in another way.
         """
-        leaves = self._leaves.get()
-        # The function may donate its state.
-        state = self._rest.replace(params=self._form.unflatten(copied(leaves)))
-        found = self._train_step(state, *data)
-        results = [*found] if isinstance(found, tuple) else [found]
-        states = [it for it in results if isinstance(it, type(self._rest))]
-        if len(states) != 1 or states[0].opt_state is None:
-            raise TypeError(
-                "train_step must return the result of state.apply_gradients, also in a tuple, got "
-                f"{', '.join(type(it).__name__ for it in results)}"
-            )
-        self._require_unchanged(leaves, tree_leaves(states[0].params))
-        gradients = zip(tree_leaves(states[0].opt_state), leaves, strict=True)
-        self._gradients.add([_as_gradient_of(leaf, gradient) for gradient, leaf in gradients])
-        self._rest = states[0].replace(params=None, opt_state=None)
-        others = tuple(it for it in results if it is not states[0])
+        gradients, rest, others, are_equal = self._run(self._leaves.get(), self._rest, *data)
+        self._require_unchanged(np.asarray(are_equal))
+        self._gradients.add(gradients)
+        self._rest = rest
         return others if len(others) > 1 else next(iter(others), None)
+
+    def _run(self, *arguments: Any) -> Any:
+        if self._compiled is not None:
+            # A function with static arguments or compiler options cannot be compiled within ours.
+            with suppress(TypeError, ValueError):
+                return self._compiled(*arguments)
+        results = self._call(*arguments)
+        self._compiled = None
+        return results
 
     def state_dict(self) -> dict[str, Any]:
         """As ``Optax.state_dict``, with the other fields of the state."""
@@ -318,14 +323,34 @@ class TrainStep(Optax):
         super().load_state_dict(state_dict)
         self._rest = self._own_keys(rest, state_dict.get("rank"))
 
-    def _require_unchanged(self, before: Leaves, after: Leaves) -> None:
-        are_equal = np.asarray(_are_equal(before, after))
+    def _require_unchanged(self, are_equal: np.ndarray[Any, Any]) -> None:
         if not are_equal.all():
             name = self.arenas[0].names[are_equal.argmin()]
             raise ValueError(
                 "train_step must change params only by apply_gradients, got a change of "
                 f"{name!r}: put that into the transformation, with optax.chain"
             )
+
+
+def _call_train_step(
+    train_step: Callable[..., Any], form: Any, leaves: Leaves, rest: Any, *data: Any
+) -> tuple[Leaves, Any, tuple[Any, ...], Any]:
+    """The gradients, the state's other fields, the other results, and which leaves have stayed."""
+    # The function may donate its state.
+    returned = train_step(rest.replace(params=form.unflatten(copied(leaves))), *data)
+    results = [*returned] if isinstance(returned, tuple) else [returned]
+    states = [result for result in results if isinstance(result, type(rest))]
+    if len(states) != 1 or states[0].opt_state is None:
+        raise TypeError(
+            "train_step must return the result of state.apply_gradients, also in a tuple, got "
+            f"{', '.join(type(result).__name__ for result in results)}"
+        )
+    (state,) = states
+    are_equal = _are_equal(leaves, tree_leaves(state.params))
+    recorded = zip(tree_leaves(state.opt_state), leaves, strict=True)
+    gradients = [_as_gradient_of(leaf, gradient) for gradient, leaf in recorded]
+    others = tuple(result for result in results if result is not state)
+    return gradients, state.replace(params=None, opt_state=None), others, are_equal
 
 
 @jax.jit  # type: ignore[untyped-decorator]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from copy import deepcopy
+from functools import wraps
 from typing import Any
 
 import equinox as eqx
@@ -233,3 +234,39 @@ def test_steps_that_change_parameters_only_by_their_gradients_are_accepted(
     train_step, options, expected
 ):
     assert weight_after(3, train_step, **options) == expected
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("options", "repeats"),
+    [
+        ({"static_argnums": 2}, 2),
+        ({"static_argnums": 2}, "2"),
+        ({"compiler_options": {"xla_embed_ir_in_executable": False}}, None),
+    ],
+)
+def test_a_step_that_cannot_be_compiled_within_another_function_is_accepted(options, repeats):
+    def repeated(state, x, repeats):
+        return descend(state, x * int(repeats or 2))
+
+    params = {"b": jnp.zeros(1), "w": jnp.zeros(1)}
+    state = train_state.TrainState.create(apply_fn=None, params=params, tx=optax.sgd(0.5))
+    model = TrainStep(state, jax.jit(repeated, **options), solo())
+    for _ in range(3):
+        model.add_gradient(jnp.ones(1), repeats)
+        model.step()
+    assert model.params["w"].item() == -3
+
+
+@pytest.mark.ci
+def test_python_around_a_compiled_step_runs_in_every_step():
+    compiled = jax.jit(descend)
+    calls = []
+
+    @wraps(compiled)
+    def logged(state, x):
+        calls.append(int(state.step))
+        return compiled(state, x)
+
+    assert weight_after(3, logged) == -1.5
+    assert calls == [0, 1, 2]
