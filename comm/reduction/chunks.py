@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from ..communicator import Array
 from .arithmetic import gather
+
+# Smaller arrays are packed, since a copy takes less time than a message and a call for each.
+SMALL_ARRAY_BYTES = 64 << 10
 
 
 class Part(NamedTuple):
@@ -26,6 +30,22 @@ class Chunk(NamedTuple):
 
     owned: list[Part]
     lent: list[Part]
+
+
+def cut_along_arrays(sizes: Sequence[int], itemsize: int, longest: int) -> list[slice]:
+    """Cuts arrays into pieces of at most ``longest`` elements, and joins consecutive small ones."""
+    cuts: list[slice] = []
+    is_in_run = False
+    for first, end in pairwise(accumulate(sizes, initial=0)):
+        for start in range(first, end, longest):
+            stop = min(start + longest, end)
+            is_small = (stop - start) * itemsize < SMALL_ARRAY_BYTES
+            if is_small and is_in_run and stop - cuts[-1].start <= longest:
+                cuts[-1] = slice(cuts[-1].start, stop)
+            else:
+                cuts.append(slice(start, stop))
+            is_in_run = is_small
+    return cuts
 
 
 class Transit:
@@ -68,8 +88,7 @@ class Transit:
     def messages(self, arrays: Sequence[Array], most_bytes: int) -> list[Array]:
         """The bytes of a part's consecutive arrays, in messages of ``most_bytes`` and a rest.
 
-        The receiver may have other arrays, so their ends must not decide those of the messages. A
-        message is a view if it lies within one array, and otherwise a copy.
+        A message is a view if it lies within one array, and otherwise a copy.
         """
         if len(arrays) == 1:
             data = arrays[0].view(np.uint8)

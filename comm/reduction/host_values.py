@@ -14,13 +14,10 @@ import numpy as np
 
 from ..communicator import Array
 from .arithmetic import Arithmetic, gather
-from .chunks import Part, Transit
+from .chunks import SMALL_ARRAY_BYTES, Part, Transit
 from .pairs import Pair
 from .plan import fetch, stage
 from .windows import Window
-
-# Below this average size, copying the arrays of a part takes less time than a call for each.
-_SMALL_ARRAY_BYTES = 32 << 10
 
 
 class Weighing(NamedTuple):
@@ -142,6 +139,8 @@ class OwnValues:
         starts = self._starts
         stop = part.start + part.length
         first = bisect_right(starts, part.start) - 1
+        if stop <= starts[first + 1]:
+            return [self._arrays[first][part.start - starts[first] : stop - starts[first]]]
         end = bisect_left(starts, stop)
         views = list(self._arrays[first:end])
         views[-1] = views[-1][: stop - starts[end - 1]]
@@ -150,8 +149,9 @@ class OwnValues:
 
     def sum(self, part: Part, weighing: Weighing, transit: Transit) -> list[Array]:
         views = self.views(part)
-        are_small = part.length * views[0].itemsize < len(views) * _SMALL_ARRAY_BYTES
-        return [transit.joined(views)] if are_small else views
+        if len(views) > 1 and part.length * views[0].itemsize < len(views) * SMALL_ARRAY_BYTES:
+            return [transit.joined(views)]
+        return views
 
     def reduce(self, part: Part, weighing: Weighing, own: list[Array], other: Array) -> bool:
         is_finite = True

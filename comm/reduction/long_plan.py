@@ -3,22 +3,26 @@
 The chunks follow each other as ``pipeline.py`` describes. A rank that is alone on its host sends
 from the program's arrays, and writes the results there. The private buffers of several ranks pass
 through the staging blocks, in windows (``windows.py``).
+
+Ranks may divide a buffer into different arrays, so chunks are cut evenly, and a message that spans
+several arrays is a copy. Two ranks that swap their values cut them along their arrays instead. They
+compare these cuts with their headers, and return to even ones if they differ.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, batched
 
 import numpy as np
 
 from ..communicator import Array
-from ..meeting import Header, Sent
+from ..meeting import DirectExchange, Header, Outbox, Sent, digest
 from ..transport import Post
 from ..waiting import MEAN, RESULT
 from .arithmetic import Arithmetic, gather
-from .chunks import Chunk, Part, Transit
+from .chunks import Chunk, Part, Transit, cut_along_arrays
 from .host_values import HostValues, OwnValues, SharedValues, Weighing
 from .network import NetworkLayout, Pattern
 from .one_host import Job, division, scaled_weights
@@ -33,6 +37,7 @@ class LongPlan:
 
     Attributes:
         route, weights, read_bytes, written_bytes: as in ``ReductionPlan``.
+        chunks: all, in the order in which they travel.
         windows: those of the staging blocks; one without pieces if this rank needs no block.
         most_under_way: the most chunks in transit.
         part_bytes, chunk_bytes: the most memory for a part, and for the messages of a chunk.
@@ -92,6 +97,39 @@ class LongPlan:
             self.windows = plan_windows(
                 layout.sizes, atoms, chunks=len(self.chunks), per_window=per_window, space=space
             )
+        self._even = self.chunks, self.windows
+        # The message with the headers has a digest of the cuts, or 0 for even ones.
+        self._cuts: Outbox | None = None
+        if layout.pattern is Pattern.SWAP and topology.size == 2:
+            self._cuts = self._cut_along_arrays()
+
+    def _cut_along_arrays(self) -> Outbox:
+        """Replaces the even chunks of several arrays; returns the message that says so."""
+        exchange = self.host.handshake.exchange
+        assert isinstance(exchange, DirectExchange)
+        layout = self.layout
+        if len(layout.sizes) == 1:
+            return exchange.describe(np.zeros(1, np.int64))
+        longest = self.part_bytes // layout.dtype.itemsize
+        cuts = cut_along_arrays(layout.sizes, layout.dtype.itemsize, longest)
+        parts = [Part(0, cut.start, cut.stop - cut.start, (0, 1), self.host.rank) for cut in cuts]
+        self.chunks = [Chunk(list(pair), []) for pair in batched(parts, 2, strict=False)]
+        self.windows = [Window(range(len(self.chunks)), [0], [])]
+        return exchange.describe(np.array([digest(cuts)], np.int64))
+
+    def _have_same_cuts(self) -> bool:
+        """Whether the ranks of the collective that has just begun have the same chunks."""
+        if self._cuts is None:
+            return True
+        first, second = self.host.handshake.exchange.descriptions()
+        nbytes = self._cuts.data[0].size
+        return first[:nbytes].tobytes() == second[:nbytes].tobytes()
+
+    def _cut_evenly(self) -> None:
+        """For this run and all later ones."""
+        assert self._cuts is not None
+        self._cuts.data[0].fill(0)
+        self.chunks, self.windows = self._even
 
     def run(self, call: Header, job: Job, arrays: Sequence[Array]) -> bool:
         """As ``ReductionPlan.run``; the arrays may have any shapes."""
@@ -103,9 +141,15 @@ class LongPlan:
         values = self._values_of(arrays, arithmetic)
         values.stage(self.windows[0])
         work = ExactPass(self, job, values, arithmetic)
-        weights = handshake.enter(call, send_early=partial(work.send_early, call))
+        cuts = self._cuts
+        offer = None if cuts is None else lambda: cuts
+        weights = handshake.enter(call, offer, send_early=partial(work.send_early, call))
         self.weights = scaled_weights(weights) if weights else job.weights
         try:
+            if not self._have_same_cuts():
+                work.discard_early()
+                self._cut_evenly()
+                work = ExactPass(self, job, values, arithmetic)
             if weights:
                 work.weighing = self.weigh(self.weights)
             for index, window in enumerate(self.windows):
@@ -185,6 +229,11 @@ class ExactPass:
             return ()
         self._sent_early += 1
         return [(dest, message.size) for message, dest in self._send(index)]
+
+    def discard_early(self) -> None:
+        """Ends this pass instead of ``run``. Collective."""
+        self._plan.host.handshake.discard_early()
+        self._pipeline.finish()
 
     def run(self, chunks: range) -> None:
         """Reduces the chunks of a window."""

@@ -167,6 +167,9 @@ def _chunk_length(host: Host, job: Job, pattern: Pattern, count: int, dtype: np.
     atoms, _, longest, _ = division(count, host.topology, host.rank)
     itemsize = wide_dtype(job, dtype).itemsize
     nbytes = chunk_bytes(pattern, longest * itemsize, len(host.topology.hosts))
+    if pattern is Pattern.SWAP and host.topology.size == 2 and host.mail.delays_long_messages:
+        # The values are then still in the cache when their mean is taken.
+        nbytes = _LEAST_CHUNK_BYTES
     length = max(1, nbytes // itemsize)
     is_plain = job.op is not None and job.update is None
     if is_plain and count * dtype.itemsize >= _LONG_BYTES and not host.mail.delays_long_messages:

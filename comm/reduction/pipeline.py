@@ -105,6 +105,11 @@ class Pipeline:
                 stages += [(MEAN, combined)] if combined < offered else []
                 self._wait(stages, offered - combined if offered < most else None)
 
+    def finish(self) -> None:
+        """Waits for all messages, instead of ``run``."""
+        for stage in list(self._requests):
+            self._wait([stage], None)
+
     def _done(self, stage: Stage) -> bool:
         requests = self._requests.get(stage)
         while requests and requests[0].done():

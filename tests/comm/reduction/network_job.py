@@ -3,10 +3,12 @@
 import os
 import signal
 import sys
+import time
 
 import numpy as np
 
 import localsgd
+from localsgd.comm.chain import Chain
 
 world = localsgd.world()
 # For the whole model with the headers, for its parts with the headers, and for chunks.
@@ -87,6 +89,18 @@ def many_plans():
     world.close()
     assert len(requests) > 1000
     say(f"{sum(map(bool, requests))} requests are left")
+
+
+def different_arrays():
+    """The rank that comes first has sent values early, along its own arrays."""
+    for first in (0, 1):
+        comm = world.split(0)
+        for _ in range(2):
+            flat = np.arange(3_000_000.0) + 2 * comm.rank
+            time.sleep(0.1 * (comm.rank != first))
+            comm.allreduce(Chain(np.split(flat, [70_000 + comm.rank, 900_000])), "mean")
+            assert (flat == np.arange(3_000_000) + 1).all()
+    say("equal")
 
 
 def left():

@@ -45,6 +45,12 @@ def test_dropped_plans_and_closed_groups_free_their_requests(tmp_path):
     assert printed(tmp_path, "many_plans", "1+1") == ["0 requests are left"] * 2
 
 
+@pytest.mark.long
+@pytest.mark.ci
+def test_two_ranks_may_divide_a_buffer_into_different_arrays(tmp_path):
+    assert printed(tmp_path, "different_arrays", "1+1") == ["equal"] * 2
+
+
 @pytest.mark.faults
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_rank_that_leaves_or_is_killed_is_named_in_each_kind_of_round(tmp_path, layout):

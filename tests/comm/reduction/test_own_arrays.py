@@ -1,5 +1,6 @@
 """A rank that is alone on its host reduces the program's arrays where they are."""
 
+from itertools import product
 from threading import Event
 
 import numpy as np
@@ -8,6 +9,7 @@ import pytest
 from localsgd import MismatchError, ModelAverager, every, run_threads
 from localsgd.comm import NotFiniteError
 from localsgd.comm.chain import Chain
+from localsgd.comm.reduction.chunks import cut_along_arrays
 from localsgd.comm.transports import ThreadTransport
 from support.oracle import same_bits, some_values, two_level_mean
 from support.watchdog import WAIT_S
@@ -56,8 +58,9 @@ def test_the_bits_do_not_depend_on_where_the_arrays_of_a_rank_end(hosts, dtype, 
         if comm.rank == comm.size - 1:
             own[places] = np.nan
         expected[places] = own[places]
-        for turn in range(len(ENDS)):
-            chain = Chain(separate_arrays(own, ENDS[(turn + comm.rank) % len(ENDS)]))
+        # At first all ranks have the same arrays, and then each has others.
+        for shift, turn in product((0, comm.rank), range(len(ENDS))):
+            chain = Chain(separate_arrays(own, ENDS[(turn + shift) % len(ENDS)]))
             with pytest.raises(NotFiniteError, match="4 NaN or infinite"):
                 comm.allreduce(chain, "mean", weight=weights[comm.rank], finite=True)
             assert same_bits(chain.joined(), expected)
@@ -65,9 +68,9 @@ def test_the_bits_do_not_depend_on_where_the_arrays_of_a_rank_end(hosts, dtype, 
     run_threads(len(weights), work, hosts=hosts)
 
 
-@pytest.mark.parametrize("hosts", ["1+1", "1+1+1", "1+2"])
-def test_only_messages_that_span_several_arrays_are_copies(hosts, monkeypatch):
-    arrays = separate_arrays(np.zeros(COUNT, np.float32), [700_000, 700_512])
+def bytes_sent_as_views(arrays, hosts, monkeypatch):
+    """In a round in which rank 0 has these zeros."""
+    size = sum(map(int, hosts.split("+")))
     viewed = []
     send = ThreadTransport.send
 
@@ -77,26 +80,73 @@ def test_only_messages_that_span_several_arrays_are_copies(hosts, monkeypatch):
         return send(transport, data, dest, tag)
 
     def work(comm):
-        own = arrays if comm.rank == 0 else [np.full_like(array, 3) for array in arrays]
+        own = arrays if comm.rank == 0 else [np.full_like(array, size) for array in arrays]
         ModelAverager(every(1), comm).average_parameters(own)
 
     monkeypatch.setattr(ThreadTransport, "send", recorded)
-    run_threads(3 if hosts != "1+1" else 2, work, hosts=hosts)
-    assert all((array == (1.5 if hosts == "1+1" else 2)).all() for array in arrays)
-    # On three hosts, a rank sends two thirds of its values, and then the results of the rest.
-    sent = 4 * (COUNT - COUNT // 3 if hosts == "1+1+1" else COUNT)
-    assert sent - MESSAGE_BYTES <= sum(viewed) < sent
+    run_threads(size, work, hosts=hosts)
+    assert all((array == size - 1).all() for array in arrays)
+    return sum(viewed)
 
 
-def test_a_mismatch_changes_no_array_although_some_were_sent(monkeypatch):
-    values = [some_values(rank, COUNT, "float32") for rank in range(2)]
-    has_sent = Event()
+def test_two_ranks_pack_only_small_arrays(monkeypatch):
+    arrays = [np.zeros(size, np.float32) for size in (20_000, 100, 300, 700_000, 20_000, 20_000)]
+    assert bytes_sent_as_views(arrays, "1+1", monkeypatch) == 4 * 760_000
+
+
+# On three hosts, a rank sends two thirds of its values, and then the results of the rest.
+@pytest.mark.parametrize(("hosts", "count"), [("1+1+1", COUNT - COUNT // 3), ("1+2", COUNT)])
+def test_among_more_ranks_only_a_message_that_spans_arrays_is_a_copy(hosts, count, monkeypatch):
+    arrays = separate_arrays(np.zeros(COUNT, np.float32), [700_000, 700_512])
+    assert 0 < 4 * count - bytes_sent_as_views(arrays, hosts, monkeypatch) <= MESSAGE_BYTES
+
+
+def test_large_arrays_are_cut_and_small_pieces_are_joined():
+    sizes = [30_100, 10, 0, 20, 20_000, 16_000, 14_000, 1]
+    cuts = cut_along_arrays(sizes, itemsize=4, longest=30_000)
+    assert [cut.stop for cut in cuts] == [30_000, 30_130, 50_130, 80_130, 80_131]
+    assert [cut.start for cut in cuts] == [0, *(cut.stop for cut in cuts[:-1])]
+
+
+@pytest.fixture
+def has_sent(monkeypatch):
+    """An event that is set when a rank has sent values."""
+    event = Event()
     send = ThreadTransport.send
 
     def noted(transport, data, dest, tag):
-        if data.size == MESSAGE_BYTES:
-            has_sent.set()
+        if data.size > 10_000:
+            event.set()
         return send(transport, data, dest, tag)
+
+    monkeypatch.setattr(ThreadTransport, "send", noted)
+    return event
+
+
+def test_two_ranks_with_different_arrays_send_values_twice_only_in_the_first_round(has_sent):
+    values = [some_values(rank, COUNT, "float32") for rank in range(2)]
+
+    def work(comm):
+        sent = []
+        for _ in range(3):
+            chain = Chain(separate_arrays(values[comm.rank], [] if comm.rank else ENDS[0]))
+            before = comm.traffic.sent
+            assert comm.rank == 0 or has_sent.wait(WAIT_S)
+            comm.allreduce(chain, "mean")
+            assert same_bits(chain.joined(), two_level_mean(values, [1.0, 1.0], comm.topology))
+            sent.append(comm.traffic.sent - before)
+            comm.barrier()
+            has_sent.clear()
+            comm.barrier()
+        return sent
+
+    first, *later = run_threads(2, work, hosts="1+1")[0]
+    assert first > 4 * COUNT
+    assert later == [4 * COUNT] * 2
+
+
+def test_a_mismatch_changes_no_array_although_some_were_sent(has_sent):
+    values = [some_values(rank, COUNT, "float32") for rank in range(2)]
 
     def work(comm):
         chain = Chain(separate_arrays(values[comm.rank], ENDS[0]))
@@ -107,5 +157,4 @@ def test_a_mismatch_changes_no_array_although_some_were_sent(monkeypatch):
         comm.allreduce(chain, "mean")
         assert same_bits(chain.joined(), two_level_mean(values, [1.0, 1.0], comm.topology))
 
-    monkeypatch.setattr(ThreadTransport, "send", noted)
     run_threads(2, work, hosts="1+1")
