@@ -82,12 +82,12 @@ def test_averagers_average_after_the_steps_of_the_table() -> None:
         params = localsgd.Arena({"w": np.zeros(1)})
         steps = {1.5: [], 0.5: []}
         for step in range(1, 60):
-            params.flat[:] = comm.rank * (step > averager.warmup_steps)
+            params.flat[:] = comm.rank * (step > getattr(averager, "warmup_steps", 0))
             averager.average_parameters(params)
             steps.get(params.flat[0], []).append(step)
         return [str(of_level) for of_level in steps.values() if of_level]
 
-    assert len(rows) == 3
+    assert len(rows) == 4
     for code, text in rows:
         levels = localsgd.run_threads(4, work, code, hosts="2+2")[0]
         for steps, listed in zip(levels, re.findall(r"(?:\d+, )+", text), strict=True):
