@@ -1,9 +1,9 @@
 """Makes memory on the host faster: freed gradients keep theirs.
 
 Each step frees its gradients and allocates them again. On the CPU, glibc returns such large blocks
-to the kernel, which then has to provide and clear every page again; in small models this takes a
-quarter of a step. With other thresholds, glibc keeps blocks up to a size limit. Larger ones, such
-as those of data sets and checkpoints, are still returned.
+to the kernel, which then has to provide and clear every page again; ``benchmarks/malloc.py``
+measures that. With other thresholds, glibc keeps blocks up to a size limit. Larger ones, such as
+those of data sets and checkpoints, are still returned.
 
 Source: mallopt(3) of the Linux manual.
 """
