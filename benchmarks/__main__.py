@@ -20,6 +20,7 @@ SCRIPTS = (
     "torch_step",
     "host_mpi",
     "hosts_mpi",
+    "hosts_lists",
     "hosts_distant",
     "hosts_peers",
 )
