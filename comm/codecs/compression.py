@@ -53,6 +53,10 @@ class Compression:
             return f"{self.codec.name}, direct"
         return self.codec.name + ("" if "values" in self.kept else " without error feedback")
 
+    def encoded_bytes(self, count: int) -> int:
+        """As that of the codec."""
+        return self.codec.encoded_bytes(count)
+
     def base(self, part: slice) -> Any | None:
         """The base of these elements of the buffer, as a view."""
         return self._view("anchor" if self.is_direct else "agreed", part)

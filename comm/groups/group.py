@@ -1,7 +1,7 @@
 """The operations of a communicator, for any transport: reductions, and what is not collective.
 
 A reduction runs a plan (``reduction/planner.py``), except that compressed values travel between
-hosts in a ``PassBetweenHosts``.
+hosts in a ``CompressedReduction``.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from ..errors import RankFailure
 from ..meeting import Header, digest
 from ..reduction import (
     AnyLayout,
+    CompressedReduction,
     Host,
     Job,
-    PassBetweenHosts,
     Plan,
     Planner,
     Route,
@@ -370,7 +370,7 @@ class Group(Messages):
         self, call: Header, job: Job, buffer: Array | Chain, local: Sequence[Array] | None
     ) -> None:
         of_buffer = self.topology, self.rank, buffer.size, buffer.dtype, self._scratch
-        work = PassBetweenHosts(job, *of_buffer, self._mail)
+        work = CompressedReduction(job, *of_buffer, self._mail)
         values = buffer
         if isinstance(job.codec, Compression) and job.codec.device is not None:
             values = job.codec.device.values

@@ -1,4 +1,4 @@
-/* The passes of comm/reduction/fused.py, with the bits of PassBetweenHosts._combine_in_numpy.
+/* The passes of comm/reduction/fused.py, with the bits of comm/reduction/passes.py.
  *
  * Each takes one strip after the other through the small functions of the other files.
  */

@@ -224,7 +224,7 @@ def _mean_difference(
         np.divide(total, divisor, total)
 
 
-class Pass:
+class Reduction:
     """One rank's part in a reduction; here on one host, where it reduces its shard for all ranks.
 
     Between two barriers of the host, no other rank uses this shard, so a rank reads and writes the

@@ -33,7 +33,7 @@ from ..meeting import Board, Handshake, Header
 from ..topology import Topology, piece
 from ..waiting import Mail, Waiter
 from .kernel_arguments import KERNEL_DTYPES, rule_of_shard, step_of
-from .one_host import Job, Pass, Scratch, scaled_weights, write
+from .one_host import Job, Reduction, Scratch, scaled_weights, write
 
 
 class Route(IntEnum):
@@ -198,7 +198,7 @@ class ReductionPlan:
             job = job._replace(weights=self.weights)
         if route is Route.SMALL:
             return self._reduce_small(job, arrays, blocks)
-        work = Pass(job, topology, rank, self._count, self._layout.dtype, scratch)
+        work = Reduction(job, topology, rank, self._count, self._layout.dtype, scratch)
         if route is Route.SHARED:
             self._leaving_on_error(partial(self._reduce_shared, work, arrays))
         else:
@@ -217,11 +217,13 @@ class ReductionPlan:
                 write(result[in_block], [arrays[array]], job)
         return is_finite
 
-    def _reduce_shared(self, work: Pass, buffers: Sequence[Array]) -> None:
+    def _reduce_shared(self, work: Reduction, buffers: Sequence[Array]) -> None:
         work.run(buffers)
         self._barrier(work)
 
-    def _reduce_staged(self, work: Pass, arrays: Sequence[Array], blocks: Sequence[Array]) -> None:
+    def _reduce_staged(
+        self, work: Reduction, arrays: Sequence[Array], blocks: Sequence[Array]
+    ) -> None:
         rank = self._host.rank
         for index, window in enumerate(self._windows):
             parts = [block[window.in_block] for block in blocks]
@@ -238,7 +240,7 @@ class ReductionPlan:
             self._barrier(work)
             fetch(window.staged, arrays, blocks[rank])
 
-    def _barrier(self, work: Pass) -> None:
+    def _barrier(self, work: Reduction) -> None:
         self._host.board.show_found(not work.is_finite)
         self._host.handshake.host_barrier()
 

@@ -181,9 +181,10 @@ def changes_in_words(setting: Setting) -> str:
     for name, limit in (("beta1", setting.beta1), ("momentum", setting.sgd_momentum)):
         if limit is not None and setting.beta_power != 1:
             lower = lowered(USUAL_MOMENTUM, limit, setting.beta_power)
-            changes.append(f"{name} is lowered ({USUAL_MOMENTUM} becomes {lower:.2g})")
+            changes.append(f"{name} is lowered ({USUAL_MOMENTUM} would become {lower:.2g})")
     if setting.beta2_root != 1:
-        changes.append(f"beta2 is raised (0.99 becomes {_root(0.99, setting.beta2_root):.3g})")
+        raised = _root(0.99, setting.beta2_root)
+        changes.append(f"beta2 is raised (0.99 would become {raised:.3g})")
     if setting.decay_factor != 1:
         changes.append(f"decoupled weight decay is multiplied by {setting.decay_factor:g}")
     words = "Learning rate, betas and weight decay stay as they are. "

@@ -103,7 +103,8 @@ def test_the_message_names_each_change_of_the_optimizer():
     changes = {"lr_factor": 0.5, "beta1": 0.5, "beta_power": 2, "beta2_root": 2}
     assert changes_in_words(Setting(8, outer_momentum=0.6, decay_factor=0.7, **changes)) == (
         "Inside optimizer.step(), the learning rate is multiplied by 0.5; beta1 is lowered (0.9 "
-        "becomes 0.81); beta2 is raised (0.99 becomes 0.995); decoupled weight decay is multiplied "
+        "would become 0.81); beta2 is raised (0.99 would become 0.995); "
+        "decoupled weight decay is multiplied "
         "by 0.7. Rounds add an outer momentum of 0.6. "
     )
     assert "stay as they are" in changes_in_words(Setting(8))
