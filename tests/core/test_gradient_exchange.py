@@ -11,7 +11,7 @@ from localsgd import Arena, AutoSGD, MismatchError, RankFailure, Survival, optim
 from localsgd.comm import NoWeight
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.groups import relay
-from localsgd.comm.reduction.transfers import Transfers
+from localsgd.comm.reduction.pipeline import Pipeline
 from localsgd.core.options.gradient_exchange import Exchange
 from localsgd.core.options.gradient_pieces import layouts_of, matrix_shape, message_bytes
 from localsgd.simulate import simulate
@@ -75,11 +75,11 @@ def test_buckets_change_no_bit_and_a_host_sends_one_message_to_each_other(hosts)
 
 def test_a_large_model_in_8_bits_sends_few_messages(monkeypatch):
     lengths = []
-    send = Transfers.send
+    start = Pipeline.start
 
-    def counted(transfers, message, *place):
-        lengths.append(message.nbytes)
-        send(transfers, message, *place)
+    def counted(pipeline, tag, index, receives, sends):
+        lengths.extend(message.nbytes for message, _ in sends)
+        start(pipeline, tag, index, receives, sends)
 
     def work(comm):
         params = Arena({"w": np.zeros(1 << 20, np.float32)}, comm)
@@ -88,7 +88,7 @@ def test_a_large_model_in_8_bits_sends_few_messages(monkeypatch):
         optimizer.step()
         assert (params.flat == -2).all()
 
-    monkeypatch.setattr(Transfers, "send", counted)
+    monkeypatch.setattr(Pipeline, "start", counted)
     run_threads(2, work, hosts="1+1", deadline_s=WAIT_S)
     # Each host sends two batches of values and two of results, with a scale for every 256.
     assert lengths.count(2**18 + 4 * 2**10) == 8
