@@ -68,6 +68,6 @@ def test_the_benchmark_has_a_time_for_each_row(tmp_path):
     times = {row[at]: row[at + 1] for row in rows for at in (1, 3)}
     # These need torchft, or Triton and a GPU.
     missing = {"round of torchft's", "codec in 4 bits", "codec in 2 bits"}
-    assert len(rows) == 9 and {name for name, ms in times.items() if ms == "-"} == missing
+    assert len(rows) == 10 and {name for name, ms in times.items() if ms == "-"} == missing
     said = (tmp_path / "tiny-wrap.log").read_text()
     assert "in the end with a round in 4 bits every 8 steps in the background" in said

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any
+from weakref import finalize
 
 import torch
 from torch import Tensor
@@ -20,9 +21,6 @@ from localsgd.torch.model.shards import handle_of
 from localsgd.torch.options.checkpointing import makes_state
 from localsgd.torch.options.loads import watch_loads
 from localsgd.torch.selecting import tensors_in
-
-# The attribute of an optimizer with its ``History``; torch neither saves nor copies it.
-_KEY = "_localsgd_history"
 
 
 @dataclass(eq=False)
@@ -41,19 +39,19 @@ class History:
     origins: Any = field(default_factory=WeakIdKeyDictionary)
     loaded: Collection[int] = ()
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        """A copy of an optimizer that saves all its attributes has no history."""
-        return tuple, ()
-
     def claim(self, optim: Any, params: Iterable[Tensor]) -> None:
         """Makes this the history of an optimizer and of these parameters."""
         watch_loads(_LOADS)
-        vars(optim)[_KEY] = self
+        if id(optim) not in _OF_OPTIMIZERS:
+            finalize(optim, _OF_OPTIMIZERS.pop, id(optim)).atexit = False
+        _OF_OPTIMIZERS[id(optim)] = self
         for param in params:
             _HISTORIES[handle_of(param)] = self
 
 
 _HISTORIES: Any = WeakIdKeyDictionary()
+# By the id of a living optimizer, since each step asks, and a weak dictionary is slower.
+_OF_OPTIMIZERS: dict[int, History] = {}
 
 
 class _Loads:
@@ -95,7 +93,7 @@ def lineage_of(param: Tensor, comm: Communicator) -> int | None:
 
 
 def _note_step(optim: Any, args: object, kwargs: object) -> None:
-    history = optim.__dict__.get(_KEY)
+    history = _OF_OPTIMIZERS.get(id(optim))
     if history:
         history.has_steps = True
         history.loaded = ()
