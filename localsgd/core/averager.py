@@ -153,8 +153,8 @@ class ModelAverager:
 
         Raises:
             TypeError, ValueError: naming an entry that is not a writeable array of floats.
-            ValueError: if calls take turns between arrays of different names or shapes, or a round
-                lacks ``record_samples`` after one that had it.
+            ValueError: if calls take turns between different arrays, or a round lacks
+                ``record_samples`` after one that had it.
             MismatchError: on every rank, if steps or shapes differ, only some record samples, or
                 ``begin`` got unequal parameters.
             NotFiniteError: on every rank, as ``guard`` says.

@@ -16,6 +16,7 @@ from collections.abc import Hashable, Iterator, Mapping, Sequence, ValuesView
 from contextlib import suppress
 from functools import partial
 from typing import Any
+from weakref import ref
 
 import numpy as np
 
@@ -65,17 +66,21 @@ class PlainArrays:
         self._agreed: dict[Communicator, list[str]] = {}
         self.are_checked = False
         self.needs_begin = self._kept.are_needed or not self._kept.are_plain
-        self._turns = Turns(rounds)
-        self.calls_to_watch = self._turns.calls_left
+        self._turns_of_shapes = Turns(rounds)
+        self._turns_of_memory = Turns(rounds, allows_rollback=True)
+        self.calls_to_watch = self._turns_of_shapes.calls_left
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A copy of the averager gets its arrays in its next call."""
         return PlainArrays, (self._rounds, self._kept, self._trained)
 
     def watch_turns(self, params: object) -> None:
-        """Raises ValueError if steps alternate between arrays of different names or shapes."""
-        self._turns.watch(_outline(params() if isinstance(params, LazyArrays) else params))
-        self.calls_to_watch = self._turns.calls_left
+        """Raises ValueError if steps alternate between different arrays."""
+        arrays = [*arrays_in(params() if isinstance(params, LazyArrays) else params)]
+        self._turns_of_shapes.watch(_outline(arrays))
+        places = {_Place(array) for _, array in arrays}
+        self._turns_of_memory.watch(self._turns_of_memory.overlapping(places))
+        self.calls_to_watch = self._turns_of_shapes.calls_left
 
     def has_only(self, arena: Arena) -> bool:
         """Whether arrays with the layout of this arena would get it, and no other."""
@@ -196,6 +201,22 @@ class _Loan:
             arena.give_back()
 
 
+class _Place:
+    """Identifies an array's memory, also in a new view, but not in a later array at its address."""
+
+    def __init__(self, array: Array) -> None:
+        self._owner = ref(array.base if isinstance(array.base, np.ndarray) else array)
+        self._address: int = array.__array_interface__["data"][0]
+
+    def __hash__(self) -> int:
+        return self._address
+
+    def __eq__(self, other: object) -> bool:
+        # An object has only one weak reference without a callback.
+        is_same_owner = isinstance(other, _Place) and self._owner is other._owner
+        return is_same_owner and self._address == hash(other)
+
+
 def _in_order(arrays: dict[str, Array], order: Sequence[str]) -> dict[str, Array]:
     """The arrays with these names in this order; others, which are frozen, keep their places."""
     listed = set(order)
@@ -221,9 +242,9 @@ def arrays_in(tree: object, keys: tuple[Hashable, ...] = ()) -> Iterator[tuple[H
             yield from arrays_in(entry, keys)
 
 
-def _outline(tree: object) -> set[Hashable]:
+def _outline(arrays: Sequence[tuple[Hashable, Array]]) -> set[Hashable]:
     """Identifies arrays by keys and shape, since they may be new objects in each step."""
-    counts = Counter((keys, array.shape) for keys, array in arrays_in(tree))
+    counts = Counter((keys, array.shape) for keys, array in arrays)
     return {(form, index) for form, count in counts.items() for index in range(count)}
 
 

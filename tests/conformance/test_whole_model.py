@@ -78,6 +78,33 @@ def test_one_model_may_change(calls, warmup_steps):
     assert run_threads(2, make_calls, calls, warmup_steps) == [steps] * 2
 
 
+@pytest.mark.parametrize("period", [2, 3, 16])
+@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("are_rows", [False, True], ids=["separate arrays", "rows of one array"])
+def test_models_of_equal_shapes_are_refused(are_rows, count, period):
+    def work(comm):
+        models = np.zeros((count, 4)) if are_rows else [np.zeros(4) for _ in range(count)]
+        averager = PeriodicModelAverager(period, comm=comm)
+        for _ in range(3):
+            for model in models:
+                averager.average_parameters([model])
+
+    with pytest.raises(ValueError, match="make an averager for each model"):
+        run_threads(2, work)
+
+
+def test_a_model_in_new_arrays_may_return_to_earlier_ones():
+    def work(comm):
+        averager = ModelAverager(every(40), comm)
+        w = best = np.zeros(4)
+        for step in range(1, 41):
+            w = best if step % 3 == 0 else w + comm.rank
+            averager.average_parameters([w])
+        return w.tolist()
+
+    assert run_threads(2, work) == [[0.5] * 4] * 2
+
+
 def test_tied_weights_may_come_in_any_sequence():
     def work(comm):
         w = np.full(2, float(comm.rank))
