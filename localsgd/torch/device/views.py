@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from localsgd.comm.chain import Chain
+from localsgd.comm.communicator import Array
 from localsgd.torch.device.access import Slot
 
 
@@ -51,8 +52,12 @@ class Views:
         spans = [(tensor.data_ptr(), tensor.nbytes) for tensor in self._tensors]
         if any(start + size > after for (start, size), (after, _) in pairwise(sorted(spans))):
             return None
-        buffers = ((ctypes.c_char * size).from_address(start) for start, size in spans)
-        return Chain(np.frombuffer(memoryview(buffer), self._dtype) for buffer in buffers)
+        return Chain(array_at(start, size, self._dtype) for start, size in spans)
+
+
+def array_at(address: int, nbytes: int, dtype: np.dtype[Any]) -> Array:
+    """An array that neither owns this memory nor keeps it alive."""
+    return np.frombuffer(memoryview((ctypes.c_char * nbytes).from_address(address)), dtype)
 
 
 def _is_dense(slot: Slot) -> bool:

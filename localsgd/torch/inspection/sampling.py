@@ -8,11 +8,11 @@ from types import ModuleType
 import torch
 from torch import Tensor
 
-from localsgd.arrays.sampling import SAMPLES, stride_in
+from localsgd.arrays.sampling import SAMPLES, rows_in, stride_in
 from localsgd.comm.communicator import Array
 from localsgd.torch.device.transfers import to_device, to_host
 from localsgd.torch.model import local_of
-from localsgd.torch.model.sampler import layout_of
+from localsgd.torch.model.sampler import HostSampler, layout_of
 from localsgd.tuning.sampling import Values
 from localsgd.tuning.writes import WriteWatch
 
@@ -42,6 +42,13 @@ class Sampler:
             index = ends - counts + torch.arange(SAMPLES) % counts
             repeats = SAMPLES / counts[:, 0]
         self._index, self.repeats = to_device([index, repeats], [self.device] * 2)
+        self._on_host = HostSampler()
+        self._host_index = rows_in(tuple(map(Tensor.numel, tensors))).reshape(-1, SAMPLES)
+
+    def of_weights(self, tensors: Sequence[Tensor]) -> Tensor:
+        """As a call, but faster for tensors that usually keep their memory."""
+        sample = self._on_host(tensors) if self.device.type == "cpu" else None
+        return self(tensors) if sample is None else torch.from_numpy(sample.take(self._host_index))
 
     def __call__(self, tensors: Sequence[Tensor]) -> Tensor:
         """A sample of shape ``(tensors, 64)`` in float32, of tensors laid out as the first ones."""
@@ -125,7 +132,7 @@ def watch_writes(
     """A watch of the tensors that this function returns, which the sampler can read."""
     first = tensors()
     return WriteWatch(
-        lambda: sampler(tensors()),
+        lambda: sampler.of_weights(tensors()),
         TensorOperations(sampler.device),
         [tensor.numel() for tensor in first],
         [torch.finfo(tensor.dtype).eps for tensor in first],

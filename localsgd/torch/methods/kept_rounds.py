@@ -94,7 +94,7 @@ class _Watch:
 
     @outside_modes()
     def _sample(self) -> Tensor:
-        return self._sampler([*map(local_of, self._params)])
+        return self._sampler.of_weights([*map(local_of, self._params)])
 
     @outside_modes()
     def _require_kept(self, following: Step) -> None:

@@ -23,7 +23,7 @@ from localsgd.torch.device.transfers import record_event
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.model import local_of
 from localsgd.torch.model.adoption import copy_untrained
-from localsgd.torch.model.sampler import checksum_of, has_plain_values, sample_of
+from localsgd.torch.model.sampler import HostSampler, checksum_of, has_plain_values, sample_of
 from localsgd.torch.options.loads import watch_loads
 from localsgd.torch.options.optimizer_state import is_schedule_free
 from localsgd.torch.selecting import tensors_in
@@ -54,6 +54,7 @@ class TensorWeights:
         # The placed parameters of which some are sampled.
         self._placed: object = None
         self._sampled: list[Tensor] = []
+        self._on_host = HostSampler()
         self._arriving: deque[tuple[torch.Event, Tensor, Array, _Receive]] = deque()
         watch_loads(self)
 
@@ -98,7 +99,6 @@ class TensorWeights:
 
     # Samples
 
-    @outside_modes()
     def sample(self, receive: _Receive) -> None:
         current = adapter_of(self._averager).placement.current
         if current is not self._placed:
@@ -108,9 +108,17 @@ class TensorWeights:
             return
         hand_back()
         tensors = [*map(local_of, self._sampled)]
-        sample = sample_of(tensors)
         # A small tensor counts as much as a large one.
         rows = rows_in(tuple(map(Tensor.numel, tensors)))
+        if (sample := self._on_host(tensors)) is None:
+            self._sample_in_torch(tensors, rows, receive)
+        else:
+            self.wait()
+            receive(sample[rows])
+
+    @outside_modes()
+    def _sample_in_torch(self, tensors: Sequence[Tensor], rows: Array, receive: _Receive) -> None:
+        sample = sample_of(tensors)
         if sample.is_cpu:
             self.wait()
             receive(sample.numpy()[rows])
