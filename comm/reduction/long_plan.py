@@ -31,6 +31,9 @@ from .pipeline import UNDER_WAY_BYTES, Pipeline, Steps, gives_the_same
 from .plan import Host, Route
 from .windows import Window, plan_windows
 
+# Shorter chunks spend more time in Python, and longer ones leave the cache before their mean.
+_SWAPPED_CHUNK_BYTES = 1 << 20
+
 
 class LongPlan:
     """One rank's part in the reductions of a layout.
@@ -89,7 +92,6 @@ class LongPlan:
         # Longer messages would take a further round trip.
         self.message_bytes = mail.message_bytes if mail.delays_long_messages else self.part_bytes
         self.chunk_bytes = messages * self.part_bytes
-        self.most_under_way = max(2, UNDER_WAY_BYTES // max(1, self.chunk_bytes))
         self.windows: Sequence[Window] = [Window(range(len(self.chunks)), [0] * len(atoms), [])]
         if layout.route is Route.STAGED and atoms and not self._is_alone:
             space = layout.block_length // len(atoms)
@@ -102,18 +104,19 @@ class LongPlan:
         self._cuts: Outbox | None = None
         if layout.pattern is Pattern.SWAP and topology.size == 2:
             self._cuts = self._cut_along_arrays()
+        self.most_under_way = max(2, UNDER_WAY_BYTES // max(1, self.chunk_bytes))
 
     def _cut_along_arrays(self) -> Outbox:
-        """Replaces the even chunks of several arrays; returns the message that says so."""
+        """Replaces the even chunks; returns the message that says so."""
         exchange = self.host.handshake.exchange
         assert isinstance(exchange, DirectExchange)
         layout = self.layout
-        if len(layout.sizes) == 1:
-            return exchange.describe(np.zeros(1, np.int64))
         longest = self.part_bytes // layout.dtype.itemsize
         cuts = cut_along_arrays(layout.sizes, layout.dtype.itemsize, longest)
         parts = [Part(0, cut.start, cut.stop - cut.start, (0, 1), self.host.rank) for cut in cuts]
-        self.chunks = [Chunk(list(pair), []) for pair in batched(parts, 2, strict=False)]
+        count = max(2, _SWAPPED_CHUNK_BYTES // self.part_bytes)
+        self.chunks = [Chunk(list(batch), []) for batch in batched(parts, count, strict=False)]
+        self.chunk_bytes = count * self.part_bytes
         self.windows = [Window(range(len(self.chunks)), [0], [])]
         return exchange.describe(np.array([digest(cuts)], np.int64))
 
