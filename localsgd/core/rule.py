@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Protocol
 
 import numpy as np
 
@@ -22,7 +22,7 @@ from localsgd.arrays.resizing import SavedStates
 from localsgd.checks import from_npz
 from localsgd.comm import NON_MEMBER, Codec, MismatchError
 from localsgd.comm.changes import Change
-from localsgd.comm.communicator import Array, Communicator
+from localsgd.comm.communicator import Array, Communicator, Traffic
 from localsgd.core.companions import Companion
 from localsgd.core.counting import Counting
 from localsgd.core.guard import Guard
@@ -60,6 +60,12 @@ class Setup:
     compress: Codec | None
     error_feedback: bool
     merge: Any
+
+
+class RunningRound(Protocol):
+    """A round in the background; its ``traffic`` counts when it is applied."""
+
+    traffic: Traffic
 
 
 class Rule:
@@ -166,6 +172,10 @@ class Rule:
     def levels_in_flush(self) -> Mapping[str, int]:
         """For parameters that a flush weighs by another level of the samples than 0, that level."""
         return {}
+
+    def running_rounds(self) -> Sequence[RunningRound]:
+        """Those whose results are not applied yet."""
+        return ()
 
     def group_due(self, step: int) -> Communicator | None:
         """The workers that this one averages with after a step, or None. Not collective.

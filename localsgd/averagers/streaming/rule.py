@@ -155,6 +155,9 @@ class StreamingRule(Anchored):
             for name in stream.fragment.names
         }
 
+    def running_rounds(self) -> Sequence[Stream]:
+        return [stream for stream in self.streams if stream.is_running]
+
     def apply_all(self, arenas: Sequence[Arena]) -> None:
         """Waits for all running rounds, and applies their results."""
         for stream in self.streams:

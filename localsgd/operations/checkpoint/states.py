@@ -15,8 +15,8 @@ from typing import Any
 
 from localsgd.arrays.resizing import SavedStates
 from localsgd.checks import agreed
-from localsgd.comm.communicator import Communicator
-from localsgd.core.rounds import Rounds
+from localsgd.comm.communicator import Communicator, Traffic
+from localsgd.core.rule import Rule
 from localsgd.operations.checkpoint.load_plan import plan_load
 from localsgd.operations.checkpoint.loading import Loading
 from localsgd.operations.checkpoint.memory import overlapping
@@ -58,7 +58,7 @@ def with_notes(
         if sections[name]:
             notes[SECTIONS] = [vars(section) for section in sections[name]]
         if (averager := averager_in(value)) is not None:
-            notes["counts"] = _counts_of(averager.rule.rounds)
+            notes["counts"] = _counts_of(averager.rule)
         if part.values is not None and not part.is_fixed and arrays[name]:
             notes["tied"] = [path[1:] for path in arrays[name] if path in tied]
         has_no_rule = part.is_mixed or part.resized is None
@@ -69,11 +69,16 @@ def with_notes(
     return result
 
 
-def _counts_of(rounds: Rounds) -> dict[str, Any]:
-    counts: dict[str, Any] = {"rounds": rounds.count}
+def _counts_of(rule: Rule) -> dict[str, Any]:
+    counts: dict[str, Any] = {"rounds": rule.rounds.count}
     for name in _TRAFFICS:
-        counts[name] = {field: int(getattr(getattr(rounds, name), field)) for field in _BYTES}
+        counts[name] = _bytes_of(getattr(rule.rounds, name))
+    counts["running"] = [_bytes_of(running.traffic) for running in rule.running_rounds()]
     return counts
+
+
+def _bytes_of(traffic: Traffic) -> dict[str, int]:
+    return {field: int(getattr(traffic, field)) for field in _BYTES}
 
 
 def load_counts(given: Mapping[str, Any], content: Mapping[str, Any]) -> None:
@@ -87,6 +92,10 @@ def load_counts(given: Mapping[str, Any], content: Mapping[str, Any]) -> None:
         rounds.count = counts["rounds"]
         for kind in _TRAFFICS:
             setattr(rounds, kind, replace(getattr(rounds, kind), **counts[kind]))
+        # On other ranks, a job may have dropped its running rounds.
+        saved = counts.get("running", ())
+        for running, fields in zip(averager.rule.running_rounds(), saved, strict=False):
+            running.traffic = Traffic(**fields)
         for listener in rounds.listeners:
             listener.after_load()
 

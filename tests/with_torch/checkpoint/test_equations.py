@@ -4,10 +4,12 @@ A resumed job equals the uninterrupted one, bit for bit. The export of a checkpo
 that a flush gives at that step. The step of the save and the workers' weights are drawn.
 """
 
+import os
 from functools import partial
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -17,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_flatten_with_path
 
 import localsgd.torch as ours
-from localsgd import gossip
+from localsgd import codecs, gossip
 from localsgd.cli.model_file import write_model
 from localsgd.operations.checkpoint.export import read_model
 from localsgd.store.names import plain_name
@@ -62,6 +64,14 @@ METHODS = {
     "AutoSGD": partial(with_method, ours.AutoSGD, settings={3: {"bits": 8}}),
     "hook": with_hook,
 }
+LOCAL = {"period": PERIOD, "bits": 2, "fragments": 2, "delay": 2, "outer_momentum": 0.5}
+# Codecs act only between hosts.
+ON_TWO_HOSTS = {
+    "compressed DiLoCo": partial(METHODS["DiLoCo"], compress=codecs.TwoBit()),
+    "compressed streaming": partial(METHODS["StreamingDiLoCo"], compress=codecs.E3M0()),
+    "local AutoSGD": partial(with_method, ours.AutoSGD, settings={2: LOCAL | {"direct": True}}),
+}
+METHODS |= ON_TWO_HOSTS
 # DDP takes no sharded model, and the hook no sparse gradients.
 IMPOSSIBLE = {("fsdp2", "hook"), ("sparse_table", "hook")}
 QUICK = [
@@ -70,6 +80,7 @@ QUICK = [
     ("memory_bank", "LocalSGD"),
     ("complex", "DiLoCo"),
     ("dropout", "AutoSGD"),
+    ("frozen", "local AutoSGD"),
 ]
 CELLS = [
     pytest.param(*cell, marks=pytest.mark.main if cell in QUICK else pytest.mark.long)
@@ -165,12 +176,16 @@ def test_a_checkpoint_resumes_the_job_and_exports_its_flushed_model(model, metho
             assert saves.load() == stop
         resumed.train(STEPS)
         expected = whole.outcome()
-        assert [name for name, it in resumed.outcome().items() if it != expected[name]] == []
+        different = [name for name, it in resumed.outcome().items() if it != expected[name]]
+        assert not different, different
         for job in (whole, stopped, resumed):
             job.optimizer.close()
 
+    size = 4 if MODELS[model].is_sharded else 2
+    hosts = f"{size // 2}+{size // 2}" if method in ON_TWO_HOSTS else str(size)
+
     def in_folder(rank):
-        with TemporaryDirectory() as own:
+        with TemporaryDirectory() as own, patch.dict(os.environ, LOCALSGD_HOSTS=hosts):
             body(rank, Path(ours.world().collect(own)[0], "run"))
 
-    run_ranks(4 if MODELS[model].is_sharded else 2, in_folder)
+    run_ranks(size, in_folder)
