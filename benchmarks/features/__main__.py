@@ -30,15 +30,15 @@ _XLA_FLAGS = "--xla_cpu_multi_thread_eigen=false intra_op_parallelism_threads=1"
 _WORST_ROWS = 10
 # The highest ratio that a row should have.
 _GOALS = {
-    "jax, Optax, transformer": 1.05,
-    "jax, Optax, large": 1.2,
-    "jax, Optax, small": 1.5,
-    "jax, TrainStep, transformer": 1.05,
-    "jax, TrainStep, large": 1.5,
-    "jax, TrainStep, small": 1.8,
+    "jax, Optax, transformer": 1.0,
+    "jax, Optax, large": 1.3,
+    "jax, Optax, small": 1.4,
+    "jax, TrainStep, transformer": 1.0,
+    "jax, TrainStep, large": 1.3,
+    "jax, TrainStep, small": 1.4,
     "numpy, synchronous step, small": 4,
-    "torch, synchronous AutoSGD, deep": 1.25,
-    "torch, local AutoSGD, deep": 1.25,
+    "torch, synchronous AutoSGD, deep": 1.2,
+    "torch, local AutoSGD, deep": 1.2,
     "torch, watch on writes, large": 1.01,
     "hosts, RandomK, large": 1.7,
     "optim, Lion, large": 1.1,
