@@ -31,6 +31,9 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # With it, `print` writes each of its values by itself, and the lines of several ranks mix.
 os.environ.pop("PYTHONUNBUFFERED", None)
 
+# On a busy machine, torch's threads would spin for several times as long as small models compute.
+os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+
 # Jobs that a shell script starts in the background ignore SIGINT, which tests send.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
