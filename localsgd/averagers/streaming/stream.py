@@ -25,6 +25,7 @@ from localsgd.arrays import Arena, FlatArrays
 from localsgd.arrays.resizing import SavedStates
 from localsgd.averagers.streaming.fragment import Fragment, can_divide
 from localsgd.comm import Codec, NotFiniteError, NoWeight, RankFailure
+from localsgd.comm.codecs import Compression
 from localsgd.comm.communicator import Communicator, Request, Traffic
 from localsgd.core.kept_arrays import Use
 from localsgd.core.options.compressed_rounds import CompressedRounds
@@ -113,18 +114,7 @@ class Stream:
         self._can_cancel = in_background and self.may_fail
         self._outer_at_start = outer if self._merges is None else None
 
-        # Verifying reads the result on the host, also after it was applied.
-        is_verified = self._rounds.watch.guard.verify is not None
-        on_device = self._rounds.on_device and not (is_verified or self._steps_in_apply)
-        codecs = self._compressed.codecs(parts, on_device=on_device)
-        may_stay = any(codec.may_leave_host for codec in codecs)
-        # To keep the progress, we need either the change itself or the values that it started from.
-        is_change = (saves_memory or may_stay) and keep_progress and bool(codecs)
-        saves_values = keep_progress and not is_change
-        divides = bool(codecs) and not saves_values and can_divide(arenas)
-        fragment.start_take(arenas, keep_progress=saves_values, divides=divides, may_stay=may_stay)
-        fragment.is_change = is_change
-        codecs = [replace(codec, is_relative=is_change, is_divided=divides) for codec in codecs]
+        codecs = self._start_take(arenas, keep_progress=keep_progress, saves_memory=saves_memory)
         updates = self._outer.updates(parts, self._outer_at_start, exact=not codecs)
         is_stale = self._rounds.is_stale
 
@@ -162,6 +152,34 @@ class Stream:
             except NoWeight:
                 self.has_result = False
         self.is_running = True
+
+    def _start_take(
+        self, arenas: Sequence[Arena], *, keep_progress: bool, saves_memory: bool
+    ) -> list[Compression]:
+        """Starts copying the parameters to the buffers; returns their compression, if any.
+
+        To keep the steps during a round, ``apply`` adds the round's change to the parameters. A
+        codec can leave that change in the buffers. Otherwise they get the result, and the fragment
+        needs a second copy of the parameters to subtract from it.
+        """
+        fragment = self.fragment
+        # Verifying reads the result on the host, also after it was applied.
+        is_verified = self._rounds.watch.guard.verify is not None
+        on_device = self._rounds.on_device and not (is_verified or self._steps_in_apply)
+        codecs = self._compressed.codecs(fragment.parts, on_device=on_device)
+        stays_on_device = any(codec.may_leave_host for codec in codecs)
+
+        leaves_change = keep_progress and bool(codecs) and (saves_memory or stays_on_device)
+        needs_second_copy = keep_progress and not leaves_change
+        # Ranks of a host that have equal parameters can each copy only their part.
+        is_divided = bool(codecs) and not needs_second_copy and can_divide(arenas)
+        fragment.start_take(
+            arenas, keep_progress=needs_second_copy, divides=is_divided, may_stay=stays_on_device
+        )
+        fragment.is_change = leaves_change
+        return [
+            replace(codec, is_relative=leaves_change, is_divided=is_divided) for codec in codecs
+        ]
 
     def start_deferred(self) -> None:
         """With fault tolerance, lets the round communicate once its step is complete everywhere."""
