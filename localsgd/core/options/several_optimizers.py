@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from inspect import getattr_static
 from typing import Any
 
 from localsgd.arrays import Arena
@@ -147,7 +148,7 @@ def _why_no_optimizer(given: object) -> str:
     if not hasattr(given, "step"):
         return f"{rule}, got {given!r}"
     members = [name for name in vars(InnerOptimizer) if not name.startswith("_")]
-    missing = ", ".join(name for name in members if getattr(given, name, None) is None)
+    missing = ", ".join(name for name in members if getattr_static(given, name, None) is None)
     return (
         f"{rule} or have the same members, got a {kind.__name__} without {missing}. For plain "
         "arrays, PostLocalSGDOptimizer takes one optimizer with step() and "
