@@ -36,6 +36,9 @@ def sample_of(tensors: Sequence[Tensor]) -> Tensor:
         size = tensor.numel()
         part = tensor.detach().as_strided((min(size, SAMPLES),), (stride_in(size),))
         parts.append((part.real if part.is_complex() else part).to(tensors[0].device))
+    # Not all dtypes can be joined with each other.
+    if len({part.dtype for part in parts}) > 1:
+        parts = [part.float() for part in parts]
     return torch.cat(parts).float()
 
 

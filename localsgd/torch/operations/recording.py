@@ -209,7 +209,7 @@ class TensorReader:
 
 
 def _is_readable(tensor: Tensor) -> bool:
-    """Whether it has wide numbers in its own memory, which a library may free for a while."""
+    """Whether it has plain numbers in its own memory, which a library may free for a while."""
     local = local_of(tensor)
-    is_plain = bool(layout_of(local) and local.numel()) and local.itemsize > 1
+    is_plain = bool(layout_of(local) and local.numel())
     return is_plain and local.data_ptr() != 0 and 0 not in local.stride()

@@ -113,3 +113,42 @@ def test_the_end_saves_the_last_step_unless_its_weights_are_gone(tmp_path, endin
         optimizer.flush()
         ENDINGS[ending](model)
     assert names(tmp_path) == (["2"] if ending == "nothing" else [])
+
+
+@pytest.mark.parametrize("dtype", [torch.int8, torch.float8_e4m3fn])
+def test_the_end_does_not_save_an_adapter_that_is_merged_into_quantized_weights(tmp_path, dtype):
+    model = nn.Linear(2, 2)
+    model.base = nn.Parameter(torch.zeros(2, 2).to(dtype), requires_grad=False)
+    with Checkpoints(tmp_path, {"model": model}, solo(), when=every(100)) as saves:
+        saves.after(1)
+        model.base.data = torch.ones(2, 2).to(dtype)
+    assert names(tmp_path) == []
+
+
+def test_a_dict_may_have_integers_that_torch_cannot_join(tmp_path):
+    state = {"counts": torch.zeros(3, dtype=torch.int64), "ids": torch.ones(3, dtype=torch.uint16)}
+    with Checkpoints(tmp_path, {"state": state}, solo(), when=every(100)) as saves:
+        saves.after(1)
+    assert names(tmp_path) == ["1"]
+
+
+class Lookahead:
+    def __init__(self, value):
+        self.optim = torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=0.1)
+        self.param_groups = self.optim.param_groups
+        self.slow = torch.tensor([value])
+
+    def state_dict(self):
+        return {**self.optim.state_dict(), "slow": self.slow}
+
+    def load_state_dict(self, state):
+        self.optim.load_state_dict(state)
+        self.slow.copy_(state["slow"])
+
+
+def test_a_refused_load_leaves_a_wrapper_that_loads_in_place_as_it_was(tmp_path):
+    save(tmp_path, {"optimizer": Lookahead(1.0), "head": nn.Linear(1, 2)})
+    optimizer = Lookahead(2.0)
+    with pytest.raises(RuntimeError, match="size mismatch"):
+        load(tmp_path, {"optimizer": optimizer, "head": nn.Linear(1, 3)})
+    assert optimizer.slow.item() == 2
