@@ -327,3 +327,19 @@ def test_an_inner_optimizer_as_outer_is_its_own_step_on_the_delta(
 def test_bad_input_is_refused(make: Any, error: type[Exception], message: str) -> None:
     with pytest.raises(error, match=message):
         make()
+
+
+class Clipped(outer.SGD):
+    def update(self, block):
+        np.clip(block.delta, -1, 1, out=block.delta)
+        super().update(block)
+
+
+def test_a_subclass_may_clip_the_delta():
+    w = np.zeros(2)
+    averager = ModelAverager(every(1), solo(), outer=Clipped(1.0, momentum=0.5, nesterov=True))
+    averager.begin([w])
+    w -= 4
+    averager.average_parameters([w])
+    # The mean, and half of a momentum of 1 instead of 4.
+    assert w.tolist() == [-4.5, -4.5]
