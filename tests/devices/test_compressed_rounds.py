@@ -152,6 +152,28 @@ def test_hosts_may_differ_in_their_path(name, mode):
     assert_equal(run(partial(work, True)), run(partial(work, False)))
 
 
+@pytest.mark.parametrize("name", ["direct", "direct and blocking"])
+def test_only_one_host_may_have_the_option(name):
+    def work(ranks, comm, device):
+        job = Job(METHODS[name], comm, device, stays=comm.rank in ranks).train(range(6))
+        job.optimizer.close()
+        return job.weights()
+
+    run = partial(on_devices, 2, hosts="1+1")
+    assert_equal(run(partial(work, [1])), run(partial(work, [])))
+
+
+def test_a_save_after_a_round_without_samples_keeps_the_anchor():
+    def work(stays, comm, device):
+        job = Job(METHODS["streaming"], comm, device, stays=stays).train(range(3), samples=0)
+        job.optimizer.state_dict()
+        job.train(range(3, 12), samples=1).optimizer.close()
+        return job.weights()
+
+    run = partial(on_devices, 2, hosts="1+1")
+    assert_equal(run(partial(work, True)), run(partial(work, False)))
+
+
 @pytest.mark.parametrize("saved_after", [6, 7])
 @pytest.mark.parametrize("name", ["blocking", "streaming", "keeping progress", "direct"])
 def test_a_state_of_either_path_resumes_on_the_other(name, saved_after):
@@ -231,7 +253,9 @@ def test_nan_names_its_rank_and_changes_no_other_worker(name):
     ],
     ids=str,
 )
-def test_other_rounds_stay_on_the_host(options):
+def test_other_rounds_stay_on_the_host(options, monkeypatch):
+    monkeypatch.setattr(room, "free_bytes", lambda device: 0)
+
     def work(stays, comm, device):
         def make(inner, model, **given):
             return ours.LocalSGD(inner, 4, outer=outer.SGD(momentum=0.5), **options, **given)

@@ -147,10 +147,12 @@ class Streams(AnchoredArrays):
         return self.serial is not None and not self.streams[0].may_fail
 
     def _sharing(self, arenas: Sequence[Arena]) -> _Sharing:
+        """Collective, since hosts may differ in whether their rounds stay on a device."""
         if self.serial is None or not self.saves_memory:
             return "own buffers"
         is_whole = len(self.streams) == 1 and not self.serial.delay
-        if is_whole and not self._rounds.on_device and all(arena.has_memory for arena in arenas):
+        is_on_host = not self._rounds.on_device and all(arena.has_memory for arena in arenas)
+        if is_whole and all(self._comm.collect_ranks(is_on_host, label="the buffers of rounds")):
             return "in place"
         return "one buffer"
 

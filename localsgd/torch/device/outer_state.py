@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from localsgd.comm.communicator import Array
+from localsgd.comm.reduction.formulas import slowmo_step
 from localsgd.outer import Anchor
 from localsgd.store import Lendable
 from localsgd.torch.device.forms import tensor_on
@@ -50,7 +51,11 @@ def outer_step(anchor: Anchor, device: torch.device, *, finite: bool = False) ->
 
     def step(part: slice, mean: Tensor) -> Tensor:
         kept = [tensors[name][part] for name in anchor.names]
-        results: tuple[Tensor, ...] = formula(mean, *(old.to(mean.dtype) for old in kept), *numbers)
+        arguments: list[Tensor | float] = [*(old.to(mean.dtype) for old in kept), *numbers]
+        if formula is slowmo_step:
+            # CUDA would multiply by the reciprocal of a number on the host, with other bits.
+            arguments[-1] = mean.new_full((), numbers[-1])
+        results: tuple[Tensor, ...] = formula(mean, *arguments)
         is_finite = mean.isfinite() if finite else None
         for old, new in zip(kept, results, strict=True):
             old.copy_(new if is_finite is None else new.where(is_finite, old))

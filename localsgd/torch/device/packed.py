@@ -59,7 +59,12 @@ class Packed:
             group.allreduce(self._part.flat, "mean", **options)
             return
         with using(self._side):
-            average_on_device(self.values, self.buffer, group, options)
+            try:
+                average_on_device(self.values, self.buffer, group, options)
+            except BaseException:
+                # The kept arrays may still be on their way, and other streams can read them next.
+                self._side.synchronize()
+                raise
 
     @outside_modes()
     def not_finite(self) -> tuple[int, int]:

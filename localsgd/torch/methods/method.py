@@ -25,6 +25,7 @@ from localsgd.methods import method
 from localsgd.methods.method import Recipe, add_observers, round_options
 from localsgd.outer import SlowMo
 from localsgd.torch.adapter import adapter_of
+from localsgd.torch.device.codecs import runs_on_devices
 from localsgd.torch.device.room import require_room
 from localsgd.torch.distributed import ProcessGroup, communicator, either
 from localsgd.torch.gradients.stage import GradientStage, close_stage_of
@@ -97,7 +98,7 @@ class Method(method.Method, PostLocalSGDOptimizer):
         with agreed_at_once(comm):
             made = recipe(comm, steps, rounds)
         if checked_flag("outer_on_device", outer_on_device):
-            _check_rounds_on_device(made, compress, params.values())
+            _check_rounds_on_device(made, compress, params.values(), may_fail=fault_tolerant)
             adapter_of(made).placement.outer_on_device = True
         PostLocalSGDOptimizer.__init__(self, inner, made, state=state, buffers=buffers, rate=rate)
         has_rounds = made.period != 1 and not isinstance(made, AutoAverager)
@@ -118,7 +119,7 @@ def _merge_earlier_steps(model: Module, ranks: Communicator) -> None:
 
 
 def _check_rounds_on_device(
-    averager: ModelAverager, codec: Codec | None, params: Collection[Tensor]
+    averager: ModelAverager, codec: Codec | None, params: Collection[Tensor], *, may_fail: bool
 ) -> None:
     """Raises ValueError unless the rounds work on tensors, and MemoryError if they do not fit."""
     outer = averager.outer
@@ -132,7 +133,8 @@ def _check_rounds_on_device(
             "outer_on_device needs blocking rounds or compressed ones, whose outer optimizer is "
             f"outer.SGD without restarts or outer.SlowMo, as in DiLoCo and SlowMo, got {averager!r}"
         )
-    if (is_tuned or codec is not None) and averager.comm is not NON_MEMBER:
+    has_device_codec = is_tuned or (codec is not None and runs_on_devices(codec))
+    if has_device_codec and not may_fail and averager.comm is not NON_MEMBER:
         topology = averager.comm.topology
         if topology.most_neighbours > 1 and len(topology.hosts) > 1:
             _warn_of_shared_hosts(averager.comm)
