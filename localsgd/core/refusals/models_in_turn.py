@@ -62,7 +62,7 @@ class Turns:
                     "average_parameters() must get the whole model, since each call counts as a "
                     "step, got different arrays in turn: pass all arrays in one list, or make an "
                     "averager for each model. To freeze an array, call flush() first. If one model "
-                    "alternates between buffers, keep it in one of them"
+                    "cycles through buffers, keep it in one of them"
                 )
             self._models.remove(model)
         self._models.append(model)
