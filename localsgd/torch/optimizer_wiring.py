@@ -97,7 +97,7 @@ def attach_options(
     if training.rate is not None:
         _begin_rate(training.rate, optim)
     if core is not None:
-        check_workers(params_in(optim.param_groups).values(), core.comm)
+        check_workers(params_in(optim.param_groups), core.comm)
     if model is not None:
         model, own_buffers = _adopt(training, model)
         buffers = own_buffers if buffers is None else buffers

@@ -263,15 +263,15 @@ def shard(model, mesh):
         fully_shard(module, mesh=mesh)
 
 
-def ranks_per_worker(size):
-    """The ranks over which a job of this size shards a model."""
-    return 2 if size >= 4 and size % 2 == 0 else 1
+def ranks_per_worker(size, name):
+    """The ranks over which a job of this size shards a model; a plain parameter allows only one."""
+    return 2 if size >= 4 and size % 2 == 0 and name == "fsdp2" else 1
 
 
-def mesh_of_job():
+def mesh_of_job(name="fsdp2"):
     """Workers by shards."""
     size = dist.get_world_size()
-    shape = size // ranks_per_worker(size), ranks_per_worker(size)
+    shape = size // ranks_per_worker(size, name), ranks_per_worker(size, name)
     return dist.init_device_mesh("cpu", shape, mesh_dim_names=("worker", "shard"))
 
 
@@ -304,6 +304,7 @@ MODELS = {
     "compiled": Quirk(compiled),
     "checkpointed": Quirk(Checkpointed),
     "fsdp2": Quirk(is_sharded=True),
+    "fsdp2_and_outside": Quirk(criterion=Temperature, is_sharded=True),
     "odd_shapes": Quirk(OddShapes),
     "two_dtypes": Quirk(TwoDtypes),
     "recurrent": Quirk(Recurrent),
@@ -347,7 +348,7 @@ class Trainee:
 
 
 def build(name, seed=0, mesh=None):
-    """Only "fsdp2" uses ``mesh``, such as ``mesh_of_job()["shard"]``; without one it is whole."""
+    """Only sharded models use ``mesh``, such as ``mesh_of_job()["shard"]``, if there is one."""
     quirk = MODELS[name]
     with _GENERATOR_LOCK, torch.random.fork_rng([]):
         torch.manual_seed(seed)

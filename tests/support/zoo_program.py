@@ -115,7 +115,7 @@ def train(name, interface, sizes):
     rank = dist.get_rank()
     mesh = None
     if MODELS[name].is_sharded:
-        mesh = mesh_of_job() if interface == "DDP" else mesh_of_job()["shard"]
+        mesh = mesh_of_job(name) if interface == "DDP" else mesh_of_job(name)["shard"]
     trainee = build(name, mesh=mesh)
     model = trainee.model
     params = trainee.params

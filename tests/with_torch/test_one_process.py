@@ -6,15 +6,17 @@ equal or unequal batches.
 
 import json
 import random
-from functools import cache
+from functools import cache, partial
 from itertools import product
 
 import pytest
 import torch
 
+from localsgd.torch import AutoSGD, DiLoCo
 from localsgd.torch.distributed.versions import SHARDING_TORCH
 from support.marked import needs_torch
-from support.model_zoo import MODELS, ranks_per_worker
+from support.model_zoo import MODELS, build, mesh_of_job, ranks_per_worker
+from support.torch_ranks import run_ranks
 from support.wrapped_jobs import SYNCHRONOUS, Job, run_forked
 from support.zoo_program import METHODS
 from support.zoo_reference import one_process
@@ -29,7 +31,7 @@ SEED = 0
 def batch_sizes(name, layout, are_equal):
     """The ranks of a sharded worker have equal batches, since FSDP2 does not weigh them."""
     count = sum(map(int, layout.split("+")))
-    alike = ranks_per_worker(count) if MODELS[name].is_sharded else 1
+    alike = ranks_per_worker(count, name)
     return tuple(8 if are_equal else 4 + 5 * (rank // alike) for rank in range(count))
 
 
@@ -99,6 +101,16 @@ def sample(layout):
 @pytest.mark.parametrize("layout", ["2+1", "2+2"])
 def test_a_sample_of_cells_equals_one_process(layout, tmp_path):
     check(tmp_path, layout, sample(layout))
+
+
+@pytest.mark.parametrize("method", [AutoSGD, partial(DiLoCo, period=4)])
+def test_a_plain_parameter_outside_of_several_shards_is_refused(method):
+    def body(rank):
+        trainee = build("fsdp2_and_outside", mesh=mesh_of_job("fsdp2")["shard"])
+        with pytest.raises(ValueError, match="must be sharded like the others"):
+            method(trainee.optimizer, model=trainee.model)
+
+    run_ranks(4, body)
 
 
 @pytest.mark.long

@@ -193,7 +193,7 @@ def placed(
         first = {name: same[0] for name, same in tied.items()}
         if known is not None and known.holds(list(first.values())):
             return _Choice(tied, known.lines, known.positions, known)
-        check_workers(tensors.values(), comm)
+        check_workers(tensors, comm)
         return _Choice(tied, _lines(first), _positions(first), None)
 
     if in_round and known is not None:

@@ -103,10 +103,16 @@ def workers_training(params: Mapping[str, Tensor], ranks: Communicator) -> Commu
     return workers_of({**params, **frozen}, ranks)
 
 
-def check_workers(tensors: Collection[Tensor], comm: Communicator) -> None:
-    """Raises ValueError if this rank has a part of a model, but is a member like a whole worker."""
+def check_workers(params: Mapping[str, Tensor], comm: Communicator) -> None:
+    """Raises ValueError if this rank has a part of a model, but is a member like a whole worker.
+
+    Also if the ranks of a worker would train different copies of a parameter.
+    """
+    if isinstance(comm, Workers):
+        _check_all_sharded(params)
     if isinstance(comm, Workers) or comm.size == 1:
         return
+    tensors = params.values()
     sharded = any(is_sharded(tensor) and tensor.device_mesh.size() > 1 for tensor in tensors)  # type: ignore[attr-defined]
     # A smaller group may be one for each stage.
     if sharded or (any(len(ranks) > 1 for ranks in pipelines_of(tensors)) and comm is world()):
@@ -135,13 +141,17 @@ def check_whole_gradients(params: Mapping[str, Tensor]) -> None:
                 f"parameter {name!r} must be the model's, got one that fully_shard has replaced, "
                 "so that steps would not change the model: make the optimizer after fully_shard"
             )
+    _check_all_sharded(params)
+
+
+def _check_all_sharded(params: Mapping[str, Tensor]) -> None:
     if any(map(is_fully_sharded, params.values())):
         for name, tensor in params.items():
             if tensor.requires_grad and not is_sharded(tensor):
                 raise ValueError(
                     f"parameter {name!r} must be sharded like the others, got a plain one, whose "
                     "gradients are only this rank's: call fully_shard(model) on the root, too, "
-                    "without this parameter in ignored_params"
+                    "with this parameter in the model and not in ignored_params"
                 )
 
 

@@ -73,7 +73,9 @@ ON_TWO_HOSTS = {
 }
 METHODS |= ON_TWO_HOSTS
 # DDP takes no sharded model, and the hook no sparse gradients.
-IMPOSSIBLE = {("fsdp2", "hook"), ("sparse_table", "hook")}
+IMPOSSIBLE = {
+    (name, "hook") for name in MODELS if MODELS[name].is_sharded or name == "sparse_table"
+}
 QUICK = [
     ("channels_last", "hook"),
     ("batch_norm", "StreamingDiLoCo"),
@@ -91,7 +93,7 @@ CELLS = [
 
 class Job:
     def __init__(self, model, method, sizes, seed=0):
-        mesh = mesh_of_job()["shard"] if MODELS[model].is_sharded else None
+        mesh = mesh_of_job(model)["shard"] if MODELS[model].is_sharded else None
         self.trainee = build(model, seed, mesh)
         METHODS[method](self.trainee)
         self.optimizer = self.trainee.optimizer
@@ -137,7 +139,7 @@ def described(value):
 
 
 def check_export(folder, model, flushed):
-    exported = read_model(folder, ["model"] if model == "outside" else ())
+    exported = read_model(folder, ["model"] if model.endswith("outside") else ())
     path = folder.with_name("model.safetensors")
     write_model(exported.arrays, path, {})
     tensors = load_file(path)
@@ -181,7 +183,7 @@ def test_a_checkpoint_resumes_the_job_and_exports_its_flushed_model(model, metho
         for job in (whole, stopped, resumed):
             job.optimizer.close()
 
-    size = 4 if MODELS[model].is_sharded else 2
+    size = 4 if model == "fsdp2" else 2
     hosts = f"{size // 2}+{size // 2}" if method in ON_TWO_HOSTS else str(size)
 
     def in_folder(rank):
