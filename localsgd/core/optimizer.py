@@ -236,6 +236,9 @@ class PostLocalSGDOptimizer:
         for it are discarded. If gradients are averaged in this step, the worker uses the mean of
         the others, so all stay equal. If all workers skip, or if each uses its own gradient,
         parameters do not change. A worker of several ranks skips the step if one of them does.
+
+        In PyTorch, ``backward()`` averages the gradients, so a worker that skips a synchronous step
+        must leave out that, too.
         """
         calls = self._stages.calls
         calls.skip()

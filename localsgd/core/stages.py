@@ -56,10 +56,11 @@ OUTER_STAGES = (
     "uneven",  # core/options/uneven.py
     "scaler",  # torch/options/scaler.py
     "closure",  # core/options/stages.py, torch/options/closures.py
-    "synchronous_step",  # torch/tuning/auto_sgd.py
+    "after_mean",  # torch/tuning/auto_sgd.py
     "worker_ranks",  # core/options/stages.py
     "rate",  # core/options/stages.py
-    "backward_passes",  # torch/options/closures.py
+    "backward_passes",  # torch/options/synchronous.py
+    "before_mean",  # torch/tuning/auto_sgd.py
     "sharing",  # core/refusals/sharing.py
     "checkpointing",  # torch/options/checkpointing.py
     "step_hooks",  # torch/options/hooks.py

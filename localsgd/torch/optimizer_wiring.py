@@ -22,7 +22,7 @@ from localsgd.torch.options.checkpointing import (
     with_mark,
     without_mark,
 )
-from localsgd.torch.options.closures import begin_after_closure, follow_backward_passes
+from localsgd.torch.options.closures import begin_after_closure
 from localsgd.torch.options.compiler import UntracedStages, run_eagerly
 from localsgd.torch.options.distributed_states import without_incomplete_averager
 from localsgd.torch.options.first_steps import FirstSteps
@@ -30,6 +30,7 @@ from localsgd.torch.options.hooks import call_step_hooks, hide_adjustments
 from localsgd.torch.options.optimizer_state import companions, is_schedule_free, reset_state
 from localsgd.torch.options.scaler import follow_scaler
 from localsgd.torch.options.several_optimizers import as_one
+from localsgd.torch.options.synchronous import follow_backward_passes
 from localsgd.torch.options.tracking import NOTES, Tracking
 from localsgd.torch.options.uneven import uneven
 from localsgd.torch.selecting import params_in

@@ -252,6 +252,13 @@ def quantization_aware():
 # What is done to the whole model
 
 
+def shared_memory():
+    """Two parameters with one memory, as ``load_state_dict(assign=True)`` leaves tied ones."""
+    model = Tied()
+    model.load_state_dict(model.state_dict(), assign=True)
+    return model
+
+
 def compiled():
     return torch.compile(Net(), backend="aot_eager")
 
@@ -292,6 +299,7 @@ class Quirk:
 MODELS = {
     "plain": Quirk(),
     "tied": Quirk(Tied),
+    "shared_memory": Quirk(shared_memory),
     "frozen": Quirk(frozen),
     "outside": Quirk(criterion=Temperature),
     "channels_last": Quirk(channels_last, optimizer=partial(ADAMW, fused=True)),

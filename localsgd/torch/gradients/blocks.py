@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
 
 from localsgd.comm.communicator import Array
+from localsgd.torch.device.access import Place
 from localsgd.torch.device.side_stream import using
-from localsgd.torch.model import Placed
 from localsgd.torch.model.shards import padded_shape
 
 
@@ -47,11 +48,11 @@ class Block:
                     current.wait_stream(stream)
 
 
-def blocks_of(params: Placed, block_bytes: int) -> list[Block]:
+def blocks_of(params: Sequence[tuple[Tensor, Place]], block_bytes: int) -> list[Block]:
     """Divides all gradients into blocks, those of the last parameters first."""
     order = {id(param): number for number, (param, _) in enumerate(params)}
     blocks: list[Block] = []
-    for arena in params.names:
+    for arena in dict.fromkeys(place.arena for _, place in params):
         placed = [
             (arena.slice_of(place.name), arena.grad[place.name], param)
             for param, place in params

@@ -6,7 +6,7 @@ would be wrong on every worker.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any
 from weakref import ref
@@ -78,6 +78,28 @@ class Scales:
         if (scaler := calling_object(GradScaler)) is not None:
             _check_once()
             self._scaler = ref(scaler)
+
+    @property
+    def has_scaler(self) -> bool:
+        return self._scaler() is not None
+
+    def state(self) -> dict[str, Any] | None:
+        scaler = self._scaler()
+        return None if scaler is None else scaler.state_dict()
+
+    def continue_from(self, state: Mapping[str, Any], *, has_overflow: bool) -> None:
+        """Gives the scaler the state that one with this state has after its ``update``."""
+        scaler = self._scaler()
+        assert scaler is not None
+        scale = state["scale"]
+        clean_steps = state["_growth_tracker"] + 1
+        if has_overflow:
+            scale *= state["backoff_factor"]
+            clean_steps = 0
+        elif clean_steps == state["growth_interval"]:
+            scale *= state["growth_factor"]
+            clean_steps = 0
+        scaler.load_state_dict({**state, "scale": scale, "_growth_tracker": clean_steps})
 
     def differ(self, comm: Communicator) -> bool:
         """Whether the scalers have different scales, or will raise them at different steps."""

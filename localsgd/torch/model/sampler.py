@@ -68,7 +68,7 @@ def _is_viewable(tensor: Tensor) -> bool:
     if not is_plain_on_cpu(tensor) or tensor.dtype is not torch.float32:
         return False
     end = tensor.storage_offset() * tensor.itemsize + tensor.nbytes
-    return 0 < end <= tensor.untyped_storage().nbytes()
+    return bool(0 < end <= tensor.untyped_storage().nbytes())
 
 
 def _view_of(tensor: Tensor) -> Array:

@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING, Any
 from torch.optim import Optimizer
 
 from localsgd.checks import checked_count
-from localsgd.core.stages import Calls, preceded
+from localsgd.core.stages import Calls
 from localsgd.torch.selecting import params_in
 
 if TYPE_CHECKING:
-    from localsgd.torch.gradients.stage import GradientStage
     from localsgd.torch.optimizer import PostLocalSGDOptimizer
 
 Closure = Callable[[], Any]
@@ -41,7 +40,7 @@ def begin_after_closure(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
             return _step_with_closure(training, calls, closure, micro_batches)
         calls.begin()
         if micro_batches != 1:
-            _divide_gradients(optim, micro_batches)
+            divide_gradients(optim, micro_batches)
         return calls.step()
 
     def skip() -> None:
@@ -60,7 +59,7 @@ def _step_with_closure(
         loss = closure()
         calls.begin()
         if micro_batches != 1:
-            _divide_gradients(training.optim, micro_batches)
+            divide_gradients(training.optim, micro_batches)
         return loss
 
     core = training._core
@@ -70,42 +69,7 @@ def _step_with_closure(
     return calls.step(followed_closure)
 
 
-def follow_backward_passes(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
-    """A skipped step discards its gradients, and a ``GradientStage`` learns of each step."""
-    if training.gradients is not None:
-        return _with_gradient_stage(training, calls, training.gradients)
-    return replace(calls, skip=preceded(lambda: training.optim.zero_grad(), calls.skip))
-
-
-def _with_gradient_stage(
-    training: PostLocalSGDOptimizer, calls: Calls, stage: GradientStage
-) -> Calls:
-    optim = training.optim
-
-    def skip() -> None:
-        """A worker that skips a step gets the others' mean."""
-        optim.zero_grad()
-        has_mean = stage.average(skip=True)
-        calls.skip()
-        if has_mean:
-            calls.inner_step()
-
-    def note_step(loss: Any) -> Any:
-        stage.is_scaled = stage.is_scaled or "found_inf" in vars(training)
-        stage.note_late_samples()
-        return loss
-
-    noting_step = with_gradients(calls.step, note_step)
-
-    def step(closure: Closure | None = None, **options: Any) -> Any:
-        if closure is None:
-            stage.check_step()
-        return noting_step(closure, **options)
-
-    return replace(calls, step=step, skip=skip)
-
-
-def _divide_gradients(optim: Optimizer, count: int) -> None:
+def divide_gradients(optim: Optimizer, count: int) -> None:
     checked_count("micro_batches", count, at_least=1)
     for param in set(params_in(optim.param_groups).values()):
         if param.grad is not None:

@@ -34,12 +34,12 @@ def follow_scaler(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
         if found_inf is None:
             return calls.step(*args)
         local_step = partial(calls.step, *args)
-        return _scaled_step(optim, core, local_step, found_inf, given.get("grad_scale"))
+        return scaled_step(optim, core, local_step, found_inf, given.get("grad_scale"))
 
     return replace(calls, step=step)
 
 
-def _scaled_step(
+def scaled_step(
     optim: Optimizer,
     core: ModelAverager | None,
     step: Callable[[], Any],

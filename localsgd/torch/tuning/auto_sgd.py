@@ -130,7 +130,8 @@ class AutoSGD(auto.AutoSGD, Method):
         averager, comm = self._auto, self.comm
         self._eval_passes, self._discards = EvalPasses(model), Discards(comm)
         self._scales = Scales()
-        self._stages.attach("synchronous_step", _keep_steps_equal)
+        self._stages.attach("after_mean", _call_after_mean)
+        self._stages.attach("before_mean", _call_before_mean)
         self._stages.attach("discards", _ignore_counted_step)
         averager.rule.state.declare(
             "mixes modes", Value(self._eval_passes, "mixes_modes", missing=False)
@@ -265,26 +266,22 @@ class AutoSGD(auto.AutoSGD, Method):
                 "BatchNorm, whose statistics AutoSGD averages"
             )
 
-    def _with_gradients(self, loss: Any) -> Any:
-        """Makes a synchronous step equal on all workers, however the loop has got its gradients."""
-        stage = self.gradients
-        found_inf = vars(self).get("found_inf")
-        hold = self._stages.calls.hold
-        if found_inf is not None:
+    def _before_mean(self, loss: Any) -> Any:
+        """Follows a step's passes, before it averages the gradients that they have left."""
+        if "found_inf" in vars(self):
             self._scales.find_scaler()
         self._record_step()
         if self._sync_norms:
             self._check_sync_norms()
+        if (stage := self._stage) and stage.changes_after_pass and stage.group is not None:
+            self._warn_once(CHANGED_TOO_EARLY)
+        return loss
+
+    def _after_mean(self, loss: Any) -> Any:
+        stage = self.gradients
+        hold = self._stages.calls.hold
         if stage is None:
             return loss
-        if stage is self._stage and stage.group is not None and not stage.is_averaged:
-            # As after torch.autograd.grad, no_sync or a pass in eval mode.
-            if stage.changes_after_pass:
-                self._warn_once(CHANGED_TOO_EARLY)
-            stage.average()
-            if isinstance(found_inf, Tensor) and (group := stage.group) is not None:
-                found_inf.fill_(any(hold(lambda: group.collect(bool(found_inf)))))
-                hold(lambda: self._scales.make_equal(group, in_step=True))
         if stage is self._stage:
             stage.forget_passes(self._own_params())
         if isinstance(self.optim, LBFGS) and loss is not None and stage.group is not None:
@@ -308,11 +305,13 @@ def _has_levels(model: Module, comm: Communicator, options: Mapping[str, Any]) -
     return not is_divided and has_levels(comm, options)
 
 
-def _keep_steps_equal(training: AutoSGD, calls: Calls) -> Calls:
-    """The stage that averages gradients which no backward pass has averaged."""
+def _call_before_mean(training: AutoSGD, calls: Calls) -> Calls:
     # A bound method would keep the training alive.
-    step = with_gradients(calls.step, lambda loss: training._with_gradients(loss))
-    return replace(calls, step=step)
+    return replace(calls, step=with_gradients(calls.step, lambda loss: training._before_mean(loss)))
+
+
+def _call_after_mean(training: AutoSGD, calls: Calls) -> Calls:
+    return replace(calls, step=with_gradients(calls.step, lambda loss: training._after_mean(loss)))
 
 
 def _ignore_counted_step(training: AutoSGD, calls: Calls) -> Calls:
