@@ -10,9 +10,10 @@ from torch import Tensor
 
 from localsgd.arrays.sampling import SAMPLES, rows_in, stride_in
 from localsgd.comm.communicator import Array
+from localsgd.torch.device.host_sampler import HostSampler
 from localsgd.torch.device.transfers import to_device, to_host
 from localsgd.torch.model import local_of
-from localsgd.torch.model.sampler import HostSampler, layout_of
+from localsgd.torch.model.sampler import layout_of
 from localsgd.tuning.sampling import Values
 from localsgd.tuning.writes import WriteWatch
 

@@ -19,11 +19,12 @@ from localsgd.core.options.replacements import chosen_among
 from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.torch.adapter import adapter_of
 from localsgd.torch.device import hand_back, host_access
+from localsgd.torch.device.host_sampler import HostSampler
 from localsgd.torch.device.transfers import record_event
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.model import local_of
 from localsgd.torch.model.adoption import copy_untrained
-from localsgd.torch.model.sampler import HostSampler, checksum_of, has_plain_values, sample_of
+from localsgd.torch.model.sampler import checksum_of, has_plain_values, sample_of
 from localsgd.torch.options.loads import watch_loads
 from localsgd.torch.options.optimizer_state import is_schedule_free
 from localsgd.torch.selecting import tensors_in
