@@ -37,6 +37,9 @@ def batch_sizes(name, layout, are_equal):
 
 def is_possible(name, interface):
     """DDP cannot wrap a sharded model, and accelerate shards only models on GPUs."""
+    if (name, interface) == ("shared_memory", "attach"):
+        # Also without localsgd, accelerate's move to "cpu:0" gives each parameter its own memory.
+        return False
     return not (MODELS[name].is_sharded and interface in ("hook", "attach"))
 
 
