@@ -306,6 +306,9 @@ class Tensors(Arena):
             if self.has_memory and not claim_for_device(slots.values()):
                 if not (is_change and self.protection.is_stale):
                     write_on_host(mixing)
+                if incoming is not None and values.pinnable is not None:
+                    # The unused upload may still read the buffer, which the next round changes.
+                    values.pinnable.wait_for_device()
                 return
             with ExitStack() as stack:
                 flats = {
