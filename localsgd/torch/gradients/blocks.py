@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 
 import torch
 from torch import Tensor
@@ -11,6 +12,7 @@ from torch import Tensor
 from localsgd.comm.communicator import Array
 from localsgd.torch.device.access import Place
 from localsgd.torch.device.side_stream import using
+from localsgd.torch.gradients.host_copies import HostCopies
 from localsgd.torch.model.shards import padded_shape
 
 
@@ -20,7 +22,7 @@ class Block:
 
     Attributes:
         memory: their memory in the arena, shape ``(n,)``.
-        params: their parameters.
+        params, places: their parameters, and the places of these.
         arrays: the part of ``memory`` for each, with its shape in memory order.
         missing: the parameters whose gradients are not complete yet in this backward pass.
         streams: those on which this pass has computed the others.
@@ -28,9 +30,14 @@ class Block:
 
     memory: Array
     params: list[Tensor]
+    places: list[Place] = field(default_factory=list)
     arrays: list[Array] = field(default_factory=list)
     missing: set[int] = field(default_factory=set)
     streams: set[torch.Stream] = field(default_factory=set)
+
+    @cached_property
+    def copies(self) -> HostCopies:
+        return HostCopies(self.params, self.places)
 
     def note_complete(self, param: Tensor) -> None:
         """Call it in a parameter's hook, which runs on the stream that computes its gradient."""
@@ -54,13 +61,13 @@ def blocks_of(params: Sequence[tuple[Tensor, Place]], block_bytes: int) -> list[
     blocks: list[Block] = []
     for arena in dict.fromkeys(place.arena for _, place in params):
         placed = [
-            (arena.slice_of(place.name), arena.grad[place.name], param)
+            (arena.slice_of(place.name), place, param)
             for param, place in params
             if place.arena is arena
         ]
         placed.sort(key=lambda entry: entry[0].start)
         end, limit = -1, block_bytes // arena.dtype.itemsize
-        for part, array, param in placed:
+        for part, place, param in placed:
             full = blocks and blocks[-1].memory.size >= limit
             if part.start != end or full:
                 begin = part.start
@@ -68,5 +75,7 @@ def blocks_of(params: Sequence[tuple[Tensor, Place]], block_bytes: int) -> list[
             end = part.stop
             blocks[-1].memory = arena.grad.flat[begin:end]
             blocks[-1].params.append(param)
+            blocks[-1].places.append(place)
+            array = arena.grad[place.name]
             blocks[-1].arrays.append(array.reshape(padded_shape(param) or array.shape))
     return sorted(blocks, key=lambda block: -max(order[id(param)] for param in block.params))
