@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -43,6 +44,9 @@ class LocalSGD(keras.callbacks.Callback):
     ``localsgd export`` then writes. A job resumes with its optimizer state unless the optimizer's
     settings have changed. The state of other callbacks is not saved.
 
+    A ``Normalization`` gets the statistics to which rank 0 has adapted it. Statistics that are
+    no weights, such as bin boundaries or a vocabulary, must be the same on all workers.
+
     A round that is due within an execution of several steps follows it. A second ``fit``, as after
     unfreezing layers, takes the same callback.
 
@@ -79,6 +83,8 @@ class LocalSGD(keras.callbacks.Callback):
         }
         self._arrays: list[Array] = []
         self._batch = 0
+        # Whose results are to be the workers' mean: those of the "epoch", or of its "validation".
+        self._awaited: set[str] = set()
         # The optimizer of the last ``fit``, and its settings before any callback changed them.
         self._optimizer: Any = None
         self._settings = ""
@@ -105,7 +111,7 @@ class LocalSGD(keras.callbacks.Callback):
             optimizer.build(self.model.trainable_variables)
         if optimizer is not self._optimizer:
             self._optimizer = optimizer
-            self._settings = json.dumps(optimizer.get_config() | {"name": None}, default=str)
+            self._settings = json.dumps(optimizer.get_config(), default=str)
         self._equalize()
         self._restore_optimizer()
         self.saves = self.saves or self._open_folder()
@@ -114,7 +120,8 @@ class LocalSGD(keras.callbacks.Callback):
         if self._loaded is not None and world().rank == 0:
             log.warning(f"the optimizer starts anew, since {self._folder} has a different one")
         self._loaded = None
-        self._share_results(flushes=True)
+        self._awaited = {"epoch"}
+        self.model.__dict__[_RESULTS] = self._mean_results
 
     def on_train_batch_begin(self, batch: int, logs: object = None) -> None:
         self._batch = batch
@@ -131,7 +138,8 @@ class LocalSGD(keras.callbacks.Callback):
             self._write_weights()
 
     def on_test_begin(self, logs: object = None) -> None:
-        self._share_results(flushes=False)
+        self._awaited.add("validation")
+        self.model.__dict__[_RESULTS] = self._mean_results
 
     def on_epoch_end(self, epoch: int, logs: object = None) -> None:
         self.epoch = epoch + 1
@@ -174,26 +182,37 @@ class LocalSGD(keras.callbacks.Callback):
         for array in self._arrays:
             world().broadcast(array.reshape(-1), 0)
         self._write_weights()
+        for layer in self.model._flatten_layers():
+            if isinstance(layer, keras.layers.Normalization):
+                # It computes with copies of its weights.
+                layer.finalize_state()
+            if isinstance(layer, keras.layers.Normalization | keras.layers.Discretization):
+                _require_same_statistics(layer)
 
     def _restore_optimizer(self) -> None:
         """A program that compiles again has several optimizers, of which one was saved."""
         state = self._loaded
-        if state is None or state.get("optimizer", self._settings) != self._settings:
+        if state is None:
+            return
+        if _unnamed(state.get("optimizer", self._settings)) != _unnamed(self._settings):
             return
         if _assign(self._optimizer.variables, state["variables"][len(self.model.variables) :]):
             self._loaded = None
 
-    def _share_results(self, *, flushes: bool) -> None:
-        """Makes the next results of the model the workers' mean."""
+    def _mean_results(self, logs: Any) -> Any:
+        """Takes the place of the model's method while results are awaited."""
         model = self.model
-
-        def mean_results(logs: Any) -> dict[str, Any]:
+        own_results = getattr(type(model), _RESULTS)
+        kind = "validation" if sys._getframe(1).f_code.co_name == "evaluate" else "epoch"
+        if kind not in self._awaited:
+            # Another callback evaluates during the epoch, perhaps on one worker.
+            return own_results(model, logs)
+        self._awaited.remove(kind)
+        if not self._awaited:
             del model.__dict__[_RESULTS]
-            if flushes:
-                self._flush()
-            return _mean_logs(model, getattr(model, _RESULTS)(logs))
-
-        model.__dict__[_RESULTS] = mean_results
+        if kind == "epoch":
+            self._flush()
+        return _mean_logs(model, own_results(model, logs))
 
     def _flush(self) -> None:
         self._read_weights()
@@ -242,6 +261,22 @@ class _Weights:
 
     def load_state_dict(self, state: Mapping[str, Array]) -> None:
         _assign(self._model.weights, list(state.values()))
+
+
+def _unnamed(settings: str) -> Any:
+    """Keras numbers the optimizers of a process, also one within a ``LossScaleOptimizer``."""
+    return json.loads(settings or "{}", object_hook=lambda entries: entries | {"name": None})
+
+
+def _require_same_statistics(layer: keras.Layer) -> None:
+    """Compares what a preprocessing layer knows of the data, apart from its weights. Collective."""
+    config = layer.get_config()
+    statistics = [config.get(key) for key in ("mean", "variance", "bin_boundaries")]
+    if len({*world().collect(json.dumps(statistics, default=str))}) > 1:
+        raise ValueError(
+            f"layer {layer.name!r} must be equal on all workers, but has the statistics of "
+            "different data: compute them from the same data, not from each worker's share"
+        )
 
 
 def _moving_averages(model: keras.Model) -> dict[int, keras.Variable]:

@@ -182,6 +182,50 @@ def it_continues_the_checkpoint_of_the_callback_that_0_11_had_as_an_example():
         LocalSGD(other, 3, ROOT / "old")
 
 
+def a_callback_may_evaluate_on_one_worker_during_an_epoch():
+    class Evaluate(keras.callbacks.Callback):
+        def on_train_batch_end(self, batch, logs=None):
+            if batch == 3 and comm.rank == 0:
+                self.model.evaluate(*validation, verbose=0)
+
+    model = compiled()
+    history = fit(model, [LocalSGD(model, 3), Evaluate()])
+    require_one_model(model, by_hand(compiled(), 3))
+    assert comm.collect(history) == [history] * 2
+
+
+def preprocessing_layers_are_equal_or_refused():
+    def model_with(layer, data=None):
+        if data is not None:
+            layer.adapt(data)
+        inner = keras.Sequential([layer])
+        return keras.Sequential([keras.Input((1,)), inner])
+
+    share = np.array([[1], [3]], np.float32) + 10 * comm.rank
+    model = model_with(keras.layers.Normalization(), share)
+    LocalSGD(model, 3)
+    assert_array_equal(model.predict(np.array([[4.0]]), verbose=0), [[2]])
+    LocalSGD(model_with(keras.layers.Discretization([2.0])), 3)
+    for model in (
+        model_with(keras.layers.Discretization([float(share.mean())])),
+        model_with(keras.layers.Normalization(mean=share.mean(0), variance=[1.0])),
+    ):
+        with pytest.raises(ValueError, match="statistics of different data"):
+            LocalSGD(model, 3)
+
+
+def an_optimizer_with_loss_scaling_resumes_in_the_same_process():
+    def trained(epochs, folder=None):
+        model = compiled()
+        inner = keras.optimizers.SGD(0.1, momentum=0.9)
+        model.compile(keras.optimizers.LossScaleOptimizer(inner), LOSS)
+        fit(model, [LocalSGD(model, 3, folder)], epochs)
+        return flat(model)
+
+    trained(1, ROOT / "scaled")
+    assert_array_equal(trained(2, ROOT / "scaled"), trained(2))
+
+
 def unequal_epochs_are_refused():
     model = compiled()
     with pytest.raises(ValueError, match=r"equally many steps per epoch, got \[7, 8\]"):
@@ -196,6 +240,9 @@ for check in (
     other_callbacks_see_one_model_and_its_loss_on_all_data_in_any_order,
     an_earlier_callback_saves_the_average_after_an_epoch_of_unknown_length,
     it_continues_the_checkpoint_of_the_callback_that_0_11_had_as_an_example,
+    a_callback_may_evaluate_on_one_worker_during_an_epoch,
+    preprocessing_layers_are_equal_or_refused,
+    an_optimizer_with_loss_scaling_resumes_in_the_same_process,
     unequal_epochs_are_refused,
 ):
     check()
