@@ -117,7 +117,8 @@ def attach_options(
 def connect_stage(training: PostLocalSGDOptimizer, stage: GradientStage) -> None:
     """Gives a stage the training's parameters and buffers. Collective."""
     stage.include_optimizer()
-    stage.writes = training._tracking.watch_writes(training).detector
+    writes = training._tracking.watch_writes(training)
+    stage.serve(training._core_for("gradients"), writes.detector)
     comm = training.comm
     if comm is NON_MEMBER or not (comm.size > 1 or comm.growable or comm.joining):
         return

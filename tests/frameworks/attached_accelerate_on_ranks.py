@@ -18,7 +18,7 @@ from frameworks.small import Model, Samples, alike, assert_close, digest, shared
 from localsgd import MismatchError
 from localsgd.frameworks import attach
 from localsgd.frameworks.accelerate import LocalSGDAccelerator
-from localsgd.torch import DiLoCo, LocalSGD, ShardSampler, SharedDiLoCo
+from localsgd.torch import AutoSGD, DiLoCo, LocalSGD, ShardSampler, SharedDiLoCo
 
 ALL_WARM_UP = partial(DiLoCo, period=4, warmup_steps=1000)
 DILOCO = partial(DiLoCo, period=3, warmup_steps=2)
@@ -94,6 +94,41 @@ def test_a_warm_up_over_all_steps_is_ddp(comm, prepare):
     assert our_samples == their_samples
     assert our_log == pytest.approx(their_log, rel=1e-5)
     assert_close(ours, theirs)
+
+
+def is_equal_everywhere(comm, module):
+    return len({*comm.collect(digest(module.state_dict()))}) == 1
+
+
+def take_step(comm, made, model, *optimizers):
+    model.zero_grad()
+    made.backward(model(**Samples()[comm.rank])["loss"])
+    for optimizer in optimizers:
+        optimizer.step()
+
+
+@pytest.mark.parametrize("slow_one", [0, 1])
+def test_the_slower_of_two_optimizers_has_its_whole_warm_up(comm, slow_one):
+    made = attach(Accelerator(), partial(LocalSGD, period=100, warmup_steps=3))
+    model, *optimizers = two_optimizers(made, Pair())
+    are_equal = []
+    for _ in range(4):
+        for _ in range(2):
+            take_step(comm, made, model, optimizers[1 - slow_one])
+        take_step(comm, made, model, optimizers[slow_one])
+        are_equal.append(is_equal_everywhere(comm, [model.first, model.second][slow_one]))
+    assert are_equal == [True, True, True, False]
+
+
+@pytest.mark.parametrize("averaging", [ALL_WARM_UP, AutoSGD], ids=["a warm-up", "AutoSGD"])
+def test_a_load_on_rank_0_reaches_the_parameters_of_both_optimizers(comm, averaging):
+    made = attach(Accelerator(), averaging)
+    model, *optimizers = two_optimizers(made, Pair())
+    for step in range(3):
+        if step == 2 and comm.rank == 0:
+            model.load_state_dict(Pair().state_dict())
+        take_step(comm, made, model, *optimizers)
+    assert is_equal_everywhere(comm, model)
 
 
 def test_accumulated_gradients_are_averaged_once(comm):
