@@ -127,12 +127,20 @@ def _state_of(run: Run) -> str:
         return "running"
     if error := next(filter(None, job.endings.values()), ""):
         return f"ended by {error}"
-    if is_closed and job.last_step >= (job.total_steps or 0):
+    if _have_last_ranks_closed(run) and job.last_step >= (job.total_steps or 0):
         return "finished"
     if 0 not in job.totals and not is_closed:
         return "unknown without the files of rank 0"
     # A program that exits removes its lock, also if it has not closed its telemetry.
     return "killed" if not is_closed and lock.exists() else "ended"
+
+
+def _have_last_ranks_closed(run: Run) -> bool:
+    """Looks at the ranks that have reached the last step, since a job may have lost the others."""
+    job = run.jobs[-1]
+    last = len(run.jobs) - 1
+    ranks = {mark.rank for mark in run.marks if mark.job == last and mark.step == job.last_step}
+    return bool(job.endings) and ranks <= job.endings.keys()
 
 
 def _outlives_lock(folder: Path, lock: Path) -> bool:

@@ -78,6 +78,7 @@ class Rule:
             starts from the parameters after that step.
         takes_plain_arrays: whether the parameters need no arena.
         has_joined: whether this worker was started separately and has joined the others.
+        replaced_at: the step at which this worker has replaced a lost one; None for the others.
         counting: the step, the schedule and the samples.
         rounds: weighs the workers, averages buffers, and tells the listeners.
         arrays: what the method keeps for the parameters between rounds, such as an anchor.
@@ -89,6 +90,7 @@ class Rule:
     """
 
     copy_optimizer: Callable[[bool], None] | None = None
+    replaced_at: int | None = None
     supports = Supports()
     state_type: ClassVar[type[State]] = State
     is_collective: ClassVar[bool] = True
@@ -394,6 +396,11 @@ class Rule:
         self._loaded_step = None
 
     # The state
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether this worker joins later, and still runs what the others ran before their loop."""
+        return self.comm is not NON_MEMBER and (self.comm.joining or self.replaced_at == self.step)
 
     def state_dict(self) -> dict[str, Any]:
         return self.state.saved()

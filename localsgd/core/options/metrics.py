@@ -8,6 +8,7 @@ import numpy as np
 
 from localsgd.arrays import Arena
 from localsgd.checks import agreed_among, words_of
+from localsgd.comm import NON_MEMBER
 from localsgd.comm.communicator import Array, Communicator
 from localsgd.core.averager import ModelAverager
 from localsgd.core.deciding import is_fixed
@@ -46,7 +47,8 @@ class Spread(Listener):
                 raise ValueError(f"spread must be None with fragments, got {schedule!r}")
             return schedule
 
-        self._schedule = agreed_among(averager.comm, "spread", prepare, lambda it: [words_of(it)])
+        comm = NON_MEMBER if averager.rule.is_catching_up else averager.comm
+        self._schedule = agreed_among(comm, "spread", prepare, lambda it: [words_of(it)])
         self._averager = Owner(averager)
         self._anchor: list[Array] | None = None
         self.measured: dict[str, float] = {}

@@ -207,6 +207,7 @@ class Survival:
                 raise
             failure = error
         self._change(change, failure)
+        self._averager.rule.replaced_at = self._averager.step
         for part in self._parts.following():
             self.hold(partial(part.after, self._averager.step))
 

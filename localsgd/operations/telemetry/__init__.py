@@ -6,6 +6,7 @@ and infinity are ``null``. By their ``kind``, lines have these fields:
 - ``run``: ``rank``, ``size``, ``layout``, ``host``, ``averager``; ``offset_s`` to the clock of
   rank 0, accurate to ``error_s``; ``step``, ``total_steps``, ``warmup_steps``, ``has_outer_step``,
   ``has_codec``.
+- ``load``: the ``step`` at which the job begins instead, since it has then loaded a state.
 - ``step``: ``step``, ``at_s``, totals of ``sent``, ``host_bytes``, ``waited_s`` and ``comm_calls``,
   and what was logged.
 - ``round``, ``flush``: ``step``, ``workers``, ``is_global``, ``delay``, ``begin_s`` and ``end_s``

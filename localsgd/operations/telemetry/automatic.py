@@ -6,21 +6,25 @@ several such trainings, it is unknown which folder is whose, and each gets a new
 
 from __future__ import annotations
 
+import atexit
 import os
 import sys
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cache
 from hashlib import sha256
 from itertools import count
 from pathlib import Path
+from types import TracebackType
+from weakref import ref
 
 from localsgd.arrays import Arena
 from localsgd.checks.folder_lock import FolderInUse, folder_at
 from localsgd.comm import NON_MEMBER, Communicator, all_ranks
 from localsgd.core.averager import ModelAverager
 from localsgd.core.listeners import WATCHERS, Kind, Listener
-from localsgd.operations.telemetry.recorder import warn_unrecorded
+from localsgd.operations.telemetry.recorder import Recorder, warn_unrecorded
 from localsgd.operations.telemetry.telemetry import Start, Telemetry
 
 # The variable with the folder.
@@ -28,17 +32,68 @@ FOLDER = "LOCALSGD_TELEMETRY"
 # A file with the digest of a training, and the number of such trainings before it in its process.
 _IDENTITY = ".training"
 _STARTED: Counter[str] = Counter()
+# The telemetry that is not closed yet, by its id, with its file.
+_OPEN: dict[int, tuple[ref[_LateTelemetry], Recorder | None]] = {}
+_MPI_ENDING = "localsgd.comm.transports.mpi_ending"
 
 
 class _LateTelemetry(Telemetry):
-    """Telemetry whose job has begun before it was created."""
+    """Telemetry whose job has begun before it was created, and which closes itself.
+
+    It does so when the program ends, or has let go of the training.
+    """
 
     def __init__(self, folder: Path, averager: ModelAverager, start: Start) -> None:
         self._earlier_start = start
+        self._process = os.getpid()
         super().__init__(folder, averager, progress=False)
+        # Otherwise the garbage collector would close the file before it calls ``__del__``.
+        _OPEN[id(self)] = ref(self), self._recorder
+        _close_all_at_the_end()
 
     def _start(self) -> Start:
         return self._earlier_start
+
+    def before(self, arenas: Sequence[Arena], group: Communicator, kind: Kind, step: int) -> None:
+        policy = self.averager.rule.policy
+        # Synchronous workers of ``AutoSGD`` meet without a round, which would write a line.
+        if policy.adjusts and policy.averages_gradients:
+            self.log()
+        super().before(arenas, group, kind, step)
+
+    def end(self, error: type[BaseException] | None) -> None:
+        # A forked process has a copy.
+        if _OPEN.pop(id(self), None) and os.getpid() == self._process:
+            self.__exit__(error)
+
+    def __del__(self) -> None:
+        self.end(None)
+
+
+def _close_all(error: type[BaseException] | None) -> None:
+    for reference, _ in [*_OPEN.values()]:
+        if (telemetry := reference()) is not None:
+            telemetry.end(error)
+
+
+@cache
+def _close_all_at_the_end() -> None:
+    """Under MPI, an error aborts the job without exit functions."""
+    earlier_hook = sys.excepthook
+
+    def on_error(
+        kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    ) -> None:
+        _close_all(kind)
+        earlier_hook(kind, error, trace)
+
+    def on_exit() -> None:
+        # Python does not tell exit functions the exit code, but the transport of MPI notes it.
+        mpi = sys.modules.get(_MPI_ENDING)
+        _close_all(SystemExit if mpi and mpi.Ending.code else None)
+
+    sys.excepthook = on_error
+    atexit.register(on_exit)
 
 
 class AutomaticStart(Listener):
@@ -113,4 +168,11 @@ def _new_folder(folder: Path, identity: str) -> str:
 
 def observe_all() -> None:
     """Records every averager that is created from now on."""
-    WATCHERS.append(lambda averager: averager.listeners.append(AutomaticStart(averager)))
+    WATCHERS.append(_observe)
+
+
+def _observe(averager: ModelAverager) -> None:
+    rule = averager.rule
+    # A replacement would start its record, which is collective, long after the others.
+    if rule.has_joined or not rule.is_catching_up:
+        averager.listeners.append(AutomaticStart(averager))

@@ -11,6 +11,7 @@ import socket
 import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -19,7 +20,7 @@ import numpy as np
 
 from localsgd.arrays import Arena
 from localsgd.checks import caller_level
-from localsgd.checks.folder_lock import Unwritable, folder_at, hold_folder
+from localsgd.checks.folder_lock import FolderInUse, Unwritable, folder_at, hold_folder
 from localsgd.comm import NON_MEMBER, Communicator, Traffic, all_ranks
 from localsgd.core.averager import ModelAverager
 from localsgd.core.listeners import Kind, Listener, Round
@@ -78,6 +79,9 @@ class Telemetry(Listener):
     ) -> None:
         """Collective, to align the ranks' clocks.
 
+        A worker that replaces a lost one records nothing, since it has no rank of its own. One that
+        has joined asynchronous training records itself, unless the folder is that of the job.
+
         Args:
             folder: where the ranks write their files. It is created if necessary, and existing
                 files are continued. Hosts may share it or have their own.
@@ -101,7 +105,7 @@ class Telemetry(Listener):
         """
         self.averager = _averager_of(training)
         self._comm = self.averager.comm
-        self._recorder = None
+        self._recorder: Recorder | None = None
         self._is_open = False
         # The traffic of other groups since the beginning, minus this group's before it.
         self._elsewhere = Traffic()
@@ -110,15 +114,29 @@ class Telemetry(Listener):
         self._progress: Progress | None = None
         self._words: list[str] = []
         self._ending: dict[str, str] = {}
+        self._has_trained = False
         if self._comm is NON_MEMBER:
             return
         self._clock = clock = self._comm.computed if clock is None else clock
         self._spread = Spread(self.averager, spread)
-        ranks = all_ranks(self._comm)
-        alignment = aligned(ranks, clock)
-        topology, rank, place = ranks.topology, ranks.rank, folder_at(folder)
-        may_write = self._comm.joining or self._hold(place, ranks)
         self._mark = clock()
+        self._before_s: Mapping[str, float] = _other_seconds(self.averager)
+        rule = self.averager.rule
+        if rule.has_joined:
+            with suppress(FolderInUse):
+                self._begin_record(folder_at(folder), total_steps, progress)
+        elif not rule.is_catching_up:
+            self._begin_record(folder_at(folder), total_steps, progress)
+        self._is_open = True
+        self.averager.listeners.append(self)
+
+    def _begin_record(self, place: Path, total_steps: int | None, progress: bool | None) -> None:
+        """Collective."""
+        ranks = all_ranks(self._comm)
+        topology, rank = ranks.topology, ranks.rank
+        alignment = aligned(ranks, self._clock)
+        may_write = self._hold(place, ranks)
+        self._mark = self._clock()
         start = self._start()
         self._elsewhere -= start.traffic
         self._before_s = start.seconds
@@ -144,10 +162,8 @@ class Telemetry(Listener):
             self._recorder = Recorder(path, first) if may_write else None
         except OSError as error:
             warn_unrecorded(path, error)
-        self._is_open = True
         if rank == 0:
             self._progress = Progress.on_terminal(place, total_steps, progress)
-        self.averager.listeners.append(self)
 
     def _start(self) -> Start:
         return Start.of(self.averager, self._mark)
@@ -163,6 +179,7 @@ class Telemetry(Listener):
         return True
 
     def _write(self, line: Mapping[str, Any]) -> None:
+        self._has_trained |= line["kind"] != "load"
         # A rank without a file still takes part in measuring the spread.
         if self._recorder is not None:
             self._recorder.write(line)
@@ -250,6 +267,12 @@ class Telemetry(Listener):
         )
         self._mark, self._measured, self._waited_s = now, {}, 0.0
         self._spread.after(arenas, held)
+
+    def after_load(self) -> None:
+        """Called by the averager; a job that has not trained yet begins at the loaded step."""
+        if not self._has_trained:
+            self._before_s = _other_seconds(self.averager)
+            self._write({"kind": "load", "step": self.averager.step})
 
     def note(self, line: Mapping[str, Any]) -> None:
         """Called by the averager for events other than rounds."""
