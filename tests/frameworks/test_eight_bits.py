@@ -6,10 +6,12 @@ import bitsandbytes as bnb
 import pytest
 import torch
 import torchao.optim
+from safetensors import safe_open
 from torch import nn
 from torchao.quantization import Float8WeightOnlyConfig, Int8WeightOnlyConfig, quantize_
 
 from localsgd import MismatchError, every, run_threads, solo
+from localsgd.operations.checkpoint.export import read_model
 from localsgd.torch import AutoSGD, Checkpoints, LocalSGD
 
 # Smaller parameters keep state of 32 bits.
@@ -143,7 +145,13 @@ def test_a_mean_of_quantized_state_is_refused(name):
 def test_adapters_of_quantized_weights_train_and_resume(name, tmp_path):
     require_trains_and_resumes(lambda: Adapted(BASES[name](0)), torch.optim.AdamW, tmp_path)
     (saved,) = tmp_path.glob("*/rank-00000.safetensors")
-    assert b"base." not in saved.read_bytes()
+    with safe_open(saved, "pt") as file:
+        names = file.keys()
+    assert not [name for name in names if "base." in name]
+    # The checkpoint has only the names of the base's weights, so that an export can list them.
+    exported = read_model(tmp_path)
+    assert exported.left_out and all(name.startswith("base.") for name in exported.left_out)
+    assert all(name.startswith("adapter.") for name in exported.arrays)
 
 
 @pytest.mark.parametrize("name", BASES)
