@@ -129,3 +129,21 @@ def test_the_arrays_of_the_caller_are_never_donated():
         seen.append(model.train_state)
     found = [(int(state.step), float(state.params["a"][0])) for state in seen]
     assert found == [(0, 1), (1, 0.5), (2, 0.25), (3, 0.125)]
+
+
+@pytest.mark.parametrize("kind", MODELS)
+def test_outer_momentum_does_not_move_a_model_that_was_restored_through_the_arena(kind):
+    def work(comm):
+        model = MODELS[kind](comm)
+        (arena,) = model.arenas
+        training = DiLoCo(model, period=4)
+        for step in range(12):
+            model.add_gradient(2.0 + step + comm.rank)
+            training.step()
+        for name, values in START.items():
+            arena[name] = values
+        for _ in range(4):
+            training.step()
+        return {name: values.tolist() for name, values in model.params.items()}
+
+    assert run_threads(2, work) == [{name: it.tolist() for name, it in START.items()}] * 2

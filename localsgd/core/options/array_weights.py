@@ -41,9 +41,7 @@ class ArrayWeights:
         known = self._averager.rule.trained.known
         if known is not self._sampled:
             self._sampled = known
-            # A program cannot write to JAX's arrays, and reading them would wait for the device.
-            arenas = [] if known is None else [a for a in known.arenas if a.residence is None]
-            self._sampler = ArenaSampler(arenas, chosen_among)
+            self._sampler = ArenaSampler([] if known is None else known.arenas, chosen_among)
         if self._sampler is not None and self._sampler.names:
             receive(self._sampler.read().reshape(-1))
 
