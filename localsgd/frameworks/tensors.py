@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import Literal
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from localsgd.comm import Communicator
+from localsgd.torch.distributed.tensor_collectives import bytes_of
 
 
 def gathered(comm: Communicator, tensor: Tensor) -> list[Tensor]:
@@ -20,8 +19,8 @@ def gathered(comm: Communicator, tensor: Tensor) -> list[Tensor]:
     """
     comm.agree(str(tensor.dtype), "the dtype of gathered tensors")
     found = [tensor.new_empty(shape, device="cpu") for shape in comm.collect(list(tensor.shape))]
-    for values, data in zip(found, comm.gather(_bytes_of(tensor.detach().cpu())), strict=True):
-        _bytes_of(values)[:] = data
+    for values, data in zip(found, comm.gather(bytes_of(tensor)), strict=True):
+        bytes_of(values)[:] = data
     return [values.to(tensor.device) for values in found]
 
 
@@ -37,8 +36,3 @@ def reduced(comm: Communicator, tensor: Tensor, op: Literal["mean", "sum", "max"
     wide = (values.float() if is_half else values).contiguous()
     comm.allreduce(wide.view(-1).numpy(), op)
     return wide.to(tensor.device, values.dtype)
-
-
-def _bytes_of(tensor: Tensor) -> NDArray[np.uint8]:
-    """The bytes of a tensor on the host, in the same memory if it is contiguous."""
-    return tensor.contiguous().view(-1).view(torch.uint8).numpy()

@@ -303,6 +303,8 @@ def test_what_lightning_asks_of_a_strategy_is_answered_by_all(comm: Communicator
     assert strategy.reduce(mine).tolist() == [total / comm.size, 1.0]
     assert mine.tolist() == [comm.rank, 1]
     assert strategy.all_gather(mine).tolist() == [[rank, 1] for rank in range(comm.size)]
+    column = mine[None][:, 0]
+    assert strategy.all_gather(column).tolist() == [[rank] for rank in range(comm.size)]
     assert strategy.broadcast({"from": comm.rank}, comm.size - 1) == {"from": comm.size - 1}
     assert strategy.reduce_boolean_decision(comm.rank == 0, all=False)
     assert strategy.reduce_boolean_decision(comm.rank == 0) == (comm.size == 1)
