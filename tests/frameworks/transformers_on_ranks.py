@@ -262,6 +262,26 @@ def test_best_models_and_early_stops_are_the_same_on_all(comm: Communicator) -> 
     assert made.evaluate()["eval_loss"] == made.state.best_metric
 
 
+def test_all_decide_by_the_metrics_of_rank_0_if_they_differ(comm: Communicator) -> None:
+    made = trainer(
+        comm,
+        shared_folder(comm),
+        callbacks=[EarlyStoppingCallback(2)],
+        max_steps=20,
+        eval_strategy="steps",
+        save_strategy="steps",
+        eval_steps=2,
+        save_steps=2,
+        load_best_model_at_end=True,
+        metric_for_best_model="score",
+    )
+    sign = 1 if comm.rank else -1
+    made.compute_metrics = lambda predictions: {"score": sign * made.state.global_step}
+    made.train()
+    assert (made.state.global_step, made.state.best_metric) == (6, -2)
+    assert alike(comm, made.model)
+
+
 @pytest.mark.parametrize("method", [DiLoCo, StreamingDiLoCo, EASGD])
 def test_the_best_model_is_kept_as_it_was_evaluated(comm: Communicator, method: Any) -> None:
     """Training ends two steps after the last evaluation, while a round of streaming runs."""
