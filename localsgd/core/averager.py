@@ -16,7 +16,7 @@ from localsgd.comm.communicator import Communicator, Traffic
 from localsgd.comm.groups.conversion import CommLike
 from localsgd.core.companions import Companion
 from localsgd.core.guard import RAISING, Guard
-from localsgd.core.listeners import OF_THREAD, Listener, announce
+from localsgd.core.listeners import Listener, announce, watched_flush
 from localsgd.core.rule import Params
 from localsgd.core.schedules import Schedule, check_is_schedule, every
 from localsgd.core.wiring import MakeRule, agreed_setup, default_rule
@@ -180,13 +180,8 @@ class ModelAverager:
         Raises:
             MismatchError, RankFailure: as ``average_parameters``.
         """
-        watchers = list(OF_THREAD.flush_watchers)
-        for watcher in watchers:
-            watcher.before_flush()
-        takes_part = self.adapter.flush(params, along)
-        for watcher in watchers:
-            watcher.after_flush()
-        return takes_part
+        with watched_flush():
+            return self.adapter.flush(params, along)
 
     def mean_of(self, params: Params) -> Any:
         """The weighted mean of the workers' parameters, for evaluation between rounds. Collective.

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 from weakref import WeakSet, WeakValueDictionary
@@ -88,9 +89,28 @@ class _OfThread(threading.local):
     def __init__(self) -> None:
         self.averagers: WeakValueDictionary[int, ModelAverager] = WeakValueDictionary()
         self.flush_watchers: WeakSet[FlushWatcher] = WeakSet()
+        self.is_flushing = False
 
 
 OF_THREAD = _OfThread()
+
+
+@contextmanager
+def watched_flush() -> Iterator[None]:
+    """Tells the watchers of a flush, which may have further tries or flushes within it."""
+    if OF_THREAD.is_flushing:
+        yield
+        return
+    watchers = list(OF_THREAD.flush_watchers)
+    for watcher in watchers:
+        watcher.before_flush()
+    OF_THREAD.is_flushing = True
+    try:
+        yield
+    finally:
+        OF_THREAD.is_flushing = False
+    for watcher in watchers:
+        watcher.after_flush()
 
 
 def announce(averager: ModelAverager) -> None:

@@ -14,6 +14,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, NoReturn, Self
 
 import numpy as np
@@ -21,7 +22,7 @@ import numpy as np
 from localsgd.arrays import Arena
 from localsgd.arrays.groups import groups_in, require_all_workers
 from localsgd.checks import agreed, agreed_beside, as_plain, caller_level, checked_count, workers_of
-from localsgd.comm import NON_MEMBER, NotFiniteError, RankFailure, Workers, solo
+from localsgd.comm import NON_MEMBER, NotFiniteError, RankFailure, Workers, all_ranks, solo
 from localsgd.comm.communicator import Communicator, Json, Request, Traffic
 from localsgd.comm.errors import name_ranks
 from localsgd.comm.groups.conversion import CommLike
@@ -29,6 +30,7 @@ from localsgd.comm.groups.group import Group
 from localsgd.comm.support.log import log
 from localsgd.core.deciding import is_fixed
 from localsgd.core.listeners import OF_THREAD, averagers_on
+from localsgd.core.protocols import Holder
 from localsgd.core.schedules import Schedule
 from localsgd.operations.checkpoint.asynchronous import AsynchronousSaver, averager_of
 from localsgd.operations.checkpoint.disks import disks_of, why_unwritable
@@ -76,6 +78,10 @@ class Checkpoints:
         saves.close()
 
     With asynchronous training among the parts, workers are flushed and saved at their own steps.
+
+    With a fault-tolerant training among the parts, the remaining workers repeat a save, or a check
+    for preemption, during which one was lost. Each therefore copies the parameters, like a round. A
+    checkpoint that was still being written is given up, unless it is the last one.
 
     A new ``Checkpoints`` continues a run if it loads it, or saves the same model and optimizer
     objects at a later step. ``keep`` deletes only that run's checkpoints, and a message names the
@@ -355,8 +361,7 @@ class Checkpoints:
         step, told = as_plain(step), False
         self._folder.record_step(step)
         if self._notice is not None and self.preemption is not None and self.preemption.due(step):
-            with self._counting_wait():
-                told = self._notice.told_any(self._comm)
+            told = self._surviving(partial(self._is_told, self._notice))
         due = (told or self.when.due(step)) and self._comm.called is None
         if due:
             self.save(step)
@@ -365,6 +370,25 @@ class Checkpoints:
         if told:
             self._end_preempted(step)
         return due and self._skipped is None
+
+    def _is_told(self, notice: Notice) -> bool:
+        with self._counting_wait():
+            return notice.told_any(self._comm)
+
+    @property
+    def _survival(self) -> Holder | None:
+        """That of a fault-tolerant training of these ranks among the parts."""
+        for part in self._given.values():
+            if (averager := averager_in(part)) is not None:
+                survival: Holder | None = getattr(part, "survival", None)
+                if survival is not None and all_ranks(averager.comm) is self._comm:
+                    return survival
+        return None
+
+    def _surviving[T](self, work: Callable[[], T]) -> T:
+        """If a fault-tolerant training loses a worker during this work, the others repeat it."""
+        survival = self._survival
+        return work() if survival is None else survival.hold(work)
 
     @contextmanager
     def _counting_wait(self) -> Iterator[None]:
@@ -410,7 +434,9 @@ class Checkpoints:
         if self._asynchronous is not None:
             self._asynchronous.save(step)
         elif self._comm.called is None:
-            self._write(step)
+            self._surviving(partial(self._write, step))
+            if self._survival is not None and self._skipped is None:
+                self._last_step.note_unfinished(as_plain(step))
         paused_s = self._comm.computed() - begin_s
         for averager in averagers_on(self._comm):
             averager.rule.rounds.saving_s += paused_s
@@ -524,9 +550,12 @@ class Checkpoints:
         try:
             self._wait_for_writers()
         except RankFailure as failure:
-            if self._saver is None:
+            if self._saver is not None:
+                self._saver.report_loss(failure)
+            elif self._members == tuple(self._comm.started_as):
                 raise
-            self._saver.report_loss(failure)
+            elif self._comm.rank == 0:
+                log.warning(f"a checkpoint was given up: {failure}")
 
     def _wait_for_writers(self) -> None:
         if self._writing is not None:
@@ -578,9 +607,7 @@ class Checkpoints:
             finally:
                 if self._notice is not None:
                     self._notice.forget()
-            if (write := self._wait_for_failure()) is not None:
-                self._writing = self._writers.start(write)
-                self.wait()
+            self._complete_write()
             skipped, self._skipped = self._skipped, None
             if skipped is not None:
                 raise skipped
@@ -592,10 +619,29 @@ class Checkpoints:
             self._folder.release()
             self._writers.close()
 
+    def _complete_write(self) -> None:
+        """As ``wait``, with a second try."""
+        if (write := self._wait_for_failure()) is not None:
+            self._writing = self._writers.start(write)
+            self.wait()
+
+    def _write_last_step(self) -> None:
+        """In a fault-tolerant training, it is complete afterwards, and may be repeated."""
+        if (unfinished := self._last_step.unfinished) is not None:
+            self._complete_write()
+            if all(self._comm.collect(self._reached == unfinished, label="close()")):
+                return
+        if (step := self._last_step.step_to_save(self._comm)) is not None:
+            self.save(step)
+            if self._survival is not None:
+                self._complete_write()
+
     def _save_last_step(self) -> None:
         try:
-            if (step := self._last_step.step_to_save(self._comm)) is not None:
-                self.save(step)
+            if self._last_step.has_step:
+                self._surviving(self._write_last_step)
+            else:
+                self._write_last_step()
         except NotFiniteError:
             self._wait_for_failure()
             raise

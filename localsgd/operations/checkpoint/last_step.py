@@ -66,6 +66,9 @@ class LastStep:
 
     Args:
         find_readers: returns those of all weights; None if they cannot be found.
+
+    Attributes:
+        unfinished: that step if its checkpoint was started, but may be lost with a worker.
     """
 
     def __init__(self, find_readers: Callable[[], Sequence[Reader] | None]) -> None:
@@ -75,6 +78,11 @@ class LastStep:
         self._saved_step: int | None = None
         self._samples: list[Any] = []
         self._is_changed = False
+        self.unfinished: int | None = None
+
+    @property
+    def has_step(self) -> bool:
+        return self._step is not None
 
     def note(self, step: int) -> None:
         """Call it after a step that is not saved. It does not wait for a device of torch."""
@@ -83,12 +91,21 @@ class LastStep:
         if self._step is None:
             self._readers = self._find_readers()
         self._step = step
+        self.unfinished = None
         self._samples = self._read(looks_again=False)
         self._is_changed = False
+
+    def note_unfinished(self, step: int) -> None:
+        """Call it after a save that has begun, in a job that may lose workers."""
+        self._saved_step = None
+        self.note(step)
+        self._saved_step = step
+        self.unfinished = step
 
     def forget(self, saved_step: int | None) -> None:
         """Call it for a save or a load."""
         self._step = None
+        self.unfinished = None
         self._saved_step = saved_step
         self._readers = None
         self._samples = []

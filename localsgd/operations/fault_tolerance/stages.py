@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from localsgd.core.listeners import watched_flush
 from localsgd.core.stages import Calls
 
 if TYPE_CHECKING:
@@ -33,7 +34,10 @@ def repeat_after_losses(
         communicates = core.is_due() or not training._has_begun()
         return hold(calls.count) if communicates else calls.count()
 
-    flush = partial(hold, calls.flush)
+    def flush() -> object:
+        with watched_flush():
+            return hold(calls.flush)
+
     return replace(calls, hold=hold, count=count, flush=flush, mean=partial(hold, calls.mean))
 
 
