@@ -44,7 +44,14 @@ class _TransformersFlush(_Flush):
     def on_step_end(self, arguments: Any, state: Any, *others: Any, **options: Any) -> None:
         """The last evaluation and checkpoint come before the end of the training."""
         if state.global_step >= state.max_steps:
-            self.on_train_end()
+            super().on_train_end()
+
+    def on_train_end(self, arguments: Any, state: Any, *others: Any, **options: Any) -> None:
+        if not (arguments.load_best_model_at_end and state.best_model_checkpoint):
+            super().on_train_end()
+        elif (training := self._newest()) is not None:
+            # A flush would add the result of a running round to the model that it has loaded.
+            training.figures.merged_step = training.figures.steps
 
 
 def _add(callbacks: list[Any], bases: tuple[type, type], newest: Newest) -> None:
