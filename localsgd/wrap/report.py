@@ -64,15 +64,10 @@ class Figures:
 
 
 class Report:
-    """The figures of all trainings of this process.
-
-    Attributes:
-        last_stepper: stands for the training that has taken the last step.
-    """
+    """The figures of all trainings of this process."""
 
     def __init__(self) -> None:
         self.trainings: list[Figures] = []
-        self.last_stepper: object = None
 
     def add(self, comm: Communicator) -> Figures:
         self.trainings.append(Figures(comm))

@@ -1,5 +1,7 @@
 """A new optimizer after local steps gets the lower rate only as outer momentum builds up."""
 
+import json
+
 import pytest
 
 from localsgd.tuning.schedule import AutoSchedule
@@ -65,3 +67,19 @@ def test_the_tuners_rounds_count_from_its_switch_and_across_a_change_of_period()
     assert factors(21, 37, 500) == [3 / 5, 3 / 6, 1 / 4]
     plan.reset_after = 500
     assert factors(500, 516) == [1, 3 / 4]
+
+
+@pytest.mark.long
+@pytest.mark.ci
+@pytest.mark.parametrize("name", ["two_models", "penalty", "overflow", "skip_of_two_optimizers"])
+def test_hosts_keep_learning_from_each_other(tmp_path, name):
+    """A host by itself cannot get below 0.5."""
+    run_forked([job := Job(["second_stage.py", name], tmp_path, SLOW_LINK)], wrapped=True)
+    assert job.result() < 0.1
+
+
+@pytest.mark.long
+def test_an_overflow_on_one_host_spoils_no_stage_that_begins_synchronously(tmp_path):
+    variables = {"LOCALSGD_WRAP": json.dumps({"settings": {4: {"period": 4}}})}
+    run_forked([job := Job(["second_stage.py", "overflow"], tmp_path, variables)], wrapped=True)
+    assert job.result() < 0.1

@@ -153,7 +153,7 @@ class AutoSGD(auto.AutoSGD, Method):
         after: After = "host" if levels else "none"
         self.gradients = self._stage = stage = GradientStage(model, averager, after=after)
         stage.holder = self.survival
-        stage.belongs_to_step = self._eval_passes.averages_now
+        stage.belongs_to_step = partial(_belongs_to_step, self._eval_passes, self._discards)
         averager.rule.switch.followers.append(weakly(self._follow))
         self._sync_norms = [each for each in model.modules() if isinstance(each, SyncBatchNorm)]
 
@@ -303,6 +303,12 @@ def _has_levels(model: Module, comm: Communicator, options: Mapping[str, Any]) -
     """A worker that has divided its model takes local steps alone."""
     is_divided = any(map(is_sharded, model.parameters())) or pipelines_of(model.parameters())
     return not is_divided and has_levels(comm, options)
+
+
+def _belongs_to_step(eval_passes: EvalPasses, discards: Discards) -> bool:
+    """The stage asks this in each backward pass."""
+    discards.record_pass()
+    return eval_passes.averages_now()
 
 
 def _call_before_mean(training: AutoSGD, calls: Calls) -> Calls:

@@ -14,7 +14,6 @@ from torch import Tensor
 
 from localsgd.comm import Communicator
 from localsgd.comm.groups.unanimous import is_unanimous
-from localsgd.data.dependents import COUNTED_STEPS
 from localsgd.torch.tuning.skips import Skips
 
 # A worker waits this long for an answer, and until one that is so many times slower has caught up.
@@ -27,24 +26,22 @@ class Discards:
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._skips = Skips()
-        # The steps of all trainings after this one's last.
-        self._all_steps = -1
         # When the workers last had reason to be at the same step, and the steps since then.
         self._since_s, self._steps_since = 0.0, 0
+
+    def record_pass(self) -> None:
+        self._skips.record_pass()
 
     def record_step(self, *, is_skipped: bool = False) -> None:
         """Records a step that is about to be counted."""
         if not self._steps_since:
             self._since_s = self._comm.now()
         self._skips.record_step(is_skipped=is_skipped)
-        self._all_steps = COUNTED_STEPS.total + 1
         self._steps_since += 1
 
     def record_discard(self, params: Iterable[Tensor]) -> bool:
         """Records that their gradients are discarded; returns whether that may be a skip."""
-        return self._skips.record_discard(
-            params, took_last_step=self._all_steps == COUNTED_STEPS.total
-        )
+        return self._skips.record_discard(params)
 
     def is_common(self, step: int, period: int) -> bool:
         """Whether all workers discard gradients after this step; all that do get the same answer.

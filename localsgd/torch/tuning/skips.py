@@ -2,11 +2,12 @@
 
 In local steps, a rank may discard its gradients while the others use theirs. It must count that as
 a step, or it would miss the next round. A GAN or SAM discards gradients, too, but in every step, or
-after another optimizer's.
+after another optimizer has used the same pass.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterable
 
 from torch import Tensor
@@ -23,6 +24,15 @@ _CLEAN_STEPS = 2
 _HABIT_STEPS = 16
 
 
+class _TakenSteps(threading.local):
+    """The steps of all trainings of a rank, without those that were counted for a discard."""
+
+    count = 0
+
+
+_TAKEN = _TakenSteps()
+
+
 class Skips:
     """Learns the habits of one training from its steps and its discarded gradients."""
 
@@ -31,25 +41,26 @@ class Skips:
         self._has_habit = False
         # The skipped steps since the last real one, and the real ones in a row with one before.
         self._skipped = self._alternations = 0
+        self._taken_before_pass = 0
+
+    def record_pass(self) -> None:
+        self._taken_before_pass = _TAKEN.count
 
     def record_step(self, *, is_skipped: bool = False) -> None:
         self._clean += 1
         if is_skipped:
             self._skipped += 1
             return
+        _TAKEN.count += 1
         self._alternations = self._alternations + 1 if self._skipped == 1 else 0
         self._skipped = 0
         if self._alternations == _HABIT_STEPS:
             self._clean = 0
 
-    def record_discard(self, params: Iterable[Tensor], *, took_last_step: bool) -> bool:
-        """Records that their gradients are discarded; returns whether that looks like a skip.
-
-        Args:
-            took_last_step: whether no other training has taken a step since this one's last.
-        """
+    def record_discard(self, params: Iterable[Tensor]) -> bool:
+        """Records that their gradients are discarded; returns whether that looks like a skip."""
         if self._clean >= _CLEAN_STEPS:
-            return took_last_step
+            return self._taken_before_pass == _TAKEN.count
         # Too early to know the program's habits. Without a scaler, NaN is none of them.
         grads = (param.grad for param in params if param.grad is not None)
         dense = (local_of(grad) for grad in grads if not grad.is_sparse)

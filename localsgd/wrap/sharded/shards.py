@@ -120,7 +120,7 @@ class Shards:
             self._average_between_hosts(gradients)
             return
         training.look_ahead()
-        training.is_step_due = training.has_unused_gradients = True
+        training.end_pass()
         parts = len(self.comm.ranks_of(0))
         training.figures.count_pass(parts * sum(gradient.nbytes for gradient in gradients))
         if not self.is_local:
