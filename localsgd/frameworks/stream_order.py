@@ -1,7 +1,8 @@
 """Gives all ranks the same order of a stream, of which each then keeps its share.
 
 A stream that is shuffled without a seed has another order on each rank, so they would repeat some
-samples and omit others. Its random generators therefore get the states of rank 0.
+samples and omit others. Its random generators therefore get the states of rank 0. That is too late
+for a stream of ``datasets``, whose ``shuffle`` has already put its files in an order.
 """
 
 from __future__ import annotations
@@ -27,11 +28,22 @@ _MOST_PARTS = 1024
 
 
 def agree_on_order(loader: Any, comm: Communicator) -> None:
-    """Call it on all ranks with a prepared loader, before it is read. Collective for a stream."""
+    """Call it on all ranks with a prepared loader, before it is read. Collective for a stream.
+
+    Raises:
+        ValueError: on every rank, if the ranks have different orders, and cannot share that of
+            rank 0.
+    """
     shard = getattr(loader, "dataset", None)
     if not isinstance(shard, IterableDatasetShard) or comm.size == 1:
         return
-    generators = [*_generators_in(shard.dataset, set())]
+    has_other_orders = len({*comm.collect(_seeds_of_datasets(shard.dataset))}) > 1
+    if has_other_orders and loader.num_workers:
+        raise ValueError(
+            "with dataloader_num_workers, a stream of datasets must have the same order on all "
+            "ranks, got different ones: give its shuffle a seed, as in shuffle(seed=0)"
+        )
+    generators = _generators_in(shard.dataset)
     states = [*map(_state_of, generators)]
     of_first = comm.collect([len(states), states if comm.rank == 0 else None], label="the stream")
     if all(count == len(states) for count, _ in of_first):
@@ -40,16 +52,19 @@ def agree_on_order(loader: Any, comm: Communicator) -> None:
     # The processes of a loader cannot communicate.
     if not loader.num_workers:
         size = shard.batch_size * (1 if shard.split_batches else shard.num_processes)
-        shard.dataset = _Compared(shard.dataset, comm, size)
+        shard.dataset = _Compared(shard.dataset, comm, size, may_be_equal=not has_other_orders)
 
 
 class _Compared:
     """A stream that rank 0 reads for all, if its first samples differ between ranks."""
 
-    def __init__(self, dataset: Any, comm: Communicator, batch_size: int) -> None:
+    def __init__(
+        self, dataset: Any, comm: Communicator, batch_size: int, *, may_be_equal: bool
+    ) -> None:
         self._dataset = dataset
         self._comm = comm
         self._batch_size = batch_size
+        self._may_be_equal = may_be_equal
         self._is_equal: bool | None = None
 
     def __getattr__(self, name: str) -> Any:
@@ -66,7 +81,7 @@ class _Compared:
             first = [*islice(samples, self._batch_size)]
             samples = chain(first, samples)
             digests = self._comm.collect(_digest_of(first), label="the stream's first samples")
-            self._is_equal = len(set(digests)) == 1
+            self._is_equal = self._may_be_equal and len(set(digests)) == 1
             if not self._is_equal and self._comm.rank == 0:
                 log.warning(
                     "the stream differs between ranks, so rank 0 sends every batch, and workers "
@@ -83,18 +98,27 @@ class _Compared:
             yield from batch
 
 
-def _generators_in(part: object, seen: set[int]) -> Iterator[Any]:
-    """The random generators among an object's attributes, at any depth."""
+def _seeds_of_datasets(stream: object) -> int:
+    """A digest of the generators with which ``datasets`` has shuffled this stream."""
+    parts = _parts_of(stream, set())
+    owners = [part for part in parts if type(part).__module__ == "datasets.iterable_dataset"]
+    return _digest_of([*map(_state_of, _generators_in(owners))])
+
+
+def _generators_in(stream: object) -> list[Any]:
+    return [part for part in _parts_of(stream, set()) if isinstance(part, _GENERATORS)]
+
+
+def _parts_of(part: object, seen: set[int]) -> Iterator[object]:
+    """An object and its attributes, at any depth."""
     if id(part) in seen or isinstance(part, type | ModuleType | FunctionType | random.SystemRandom):
         return
     seen.add(id(part))
-    if isinstance(part, _GENERATORS):
-        yield part
-        return
+    yield part
     parts = part if isinstance(part, dict | list | tuple) else getattr(part, "__dict__", ())
-    if len(parts) <= _MOST_PARTS:
+    if len(parts) <= _MOST_PARTS and not isinstance(part, _GENERATORS):
         for inner in [*(parts.values() if isinstance(parts, Mapping) else parts)]:
-            yield from _generators_in(inner, seen)
+            yield from _parts_of(inner, seen)
 
 
 def _state_of(generator: Any) -> Any:

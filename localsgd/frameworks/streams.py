@@ -10,9 +10,11 @@ import copy
 import warnings
 from collections.abc import Iterator, Sized
 from contextlib import contextmanager
+from types import NoneType
 from typing import Any
 
 from accelerate.data_loader import IterableDatasetShard
+from torch import Generator
 from torch.utils.data import IterableDataset
 
 from localsgd.checks import caller_level
@@ -32,7 +34,11 @@ def dividing_by_batch(accelerator: Any) -> Iterator[None]:
         if is_shared and hasattr(loader.dataset, "n_shards"):
             loader = copy.copy(loader)
             vars(loader)["dataset"] = _Whole(loader.dataset)
-        return prepare(loader, *others, **by_name)
+        prepared = prepare(loader, *others, **by_name)
+        # accelerate takes a stream's attribute ``generator`` for one of torch.
+        if not isinstance(getattr(prepared, "synchronized_generator", None), (Generator, NoneType)):
+            prepared.rng_types = [kind for kind in prepared.rng_types if kind != "generator"]
+        return prepared
 
     with (
         patched(config, dispatch_batches=False),

@@ -24,7 +24,10 @@ _REMEDIES = {
     "transformers.trainer:_maybe_log": "make logging_steps a multiple of the period",
     "transformers.trainer:store_flos": "make logging_steps a multiple of the period",
     "transformers.trainer:": 'pass gather="auto" to attach',
-    "accelerate.data_loader:": "set dispatch_batches=False, so that each worker reads its batches",
+    "accelerate.data_loader:": (
+        "seed any shuffling equally on all ranks and set dispatch_batches=False, so that each "
+        "worker reads its batches"
+    ),
     "trl.trainer.grpo_trainer:": "this cannot be avoided, since GRPO compares all workers' rewards",
     "lightning.pytorch.trainer.": "log with on_step=False, or without sync_dist",
     "pytorch_lightning.trainer.": "log with on_step=False, or without sync_dist",

@@ -6,6 +6,7 @@ import random
 import re
 import shutil
 import warnings
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -249,8 +250,13 @@ class Shuffled(torch.utils.data.IterableDataset):
         return iter((self.generator or random.Random()).sample(self.rows, len(self.rows)))
 
 
+def of_datasets(rows, **seed):
+    return Dataset.from_list(rows).to_iterable_dataset(3).shuffle(buffer_size=8, **seed)
+
+
 SHUFFLED = {
-    "datasets": lambda rows: Dataset.from_list(rows).to_iterable_dataset(3).shuffle(buffer_size=8),
+    "datasets": of_datasets,
+    "datasets with a seed": partial(of_datasets, seed=0),
     "an own generator": partial(Shuffled, keeps_generator=True),
     "a hidden generator": partial(Shuffled, keeps_generator=False),
 }
@@ -276,10 +282,22 @@ def test_one_worker_gets_each_sample_of_a_stream_that_is_shuffled_without_a_seed
         )
         made = Trainer(model := Recording(), arguments, train_dataset=shuffled(rows))
         made.add_callback(counted := Collectives())
-        attach(made, partial(LocalSGD, period=100)).train()
+        is_sent = kind in ("datasets", "a hidden generator") and comm.size > 1
+        warns = is_sent and comm.rank == 0
+        with pytest.warns(UserWarning, match="seed any shuffling") if warns else nullcontext():
+            attach(made, partial(LocalSGD, period=100)).train()
         seen = [number for own in comm.collect(model.seen) for number in own]
         assert sorted(seen) == [*range(len(rows))], kind
-        assert kind == "a hidden generator" or counted.in_step(4) == 0, kind
+        assert is_sent or counted.in_step(4) == 0, kind
+
+
+def test_processes_of_a_loader_refuse_a_stream_of_datasets_without_a_seed(comm):
+    rows = [{"labels": number} for number in range(48)]
+    options = {"max_steps": 1, "dataloader_num_workers": 1}
+    arguments = TrainingArguments(shared_folder(comm), use_cpu=True, save_strategy="no", **options)
+    made = Trainer(Recording(), arguments, train_dataset=of_datasets(rows))
+    with pytest.raises(ValueError, match="give its shuffle a seed"):
+        attach(made, partial(LocalSGD, period=100)).train()
 
 
 class Contrasting(Trainer):
