@@ -4,7 +4,16 @@ import numpy as np
 import pytest
 
 from cli.jobs import run, script
-from localsgd import Arena, Checkpoints, DiLoCo, StreamingDiLoCo, every, optim, run_threads
+from localsgd import (
+    Arena,
+    Checkpoints,
+    DiLoCo,
+    RankFailure,
+    StreamingDiLoCo,
+    every,
+    optim,
+    run_threads,
+)
 from localsgd.operations.checkpoint.folder import CheckpointFolder
 
 METHODS = {
@@ -53,11 +62,8 @@ def test_the_last_step_is_saved_whenever_a_worker_is_lost(tmp_path, method):
         assert resumed(method, folder) == [(12, end) for end in ends], step
 
 
-@pytest.mark.parametrize("flushes", [False, True])
-@pytest.mark.parametrize("steps", [5, 7], ids=["the last step", "an earlier step"])
-def test_the_last_step_is_saved_if_a_worker_is_lost_while_all_write(
-    tmp_path, monkeypatch, steps, flushes
-):
+@pytest.fixture
+def writes_until_the_loss(monkeypatch):
     write = CheckpointFolder.write
 
     def write_or_wait(folder, comm, *arguments):
@@ -69,8 +75,30 @@ def test_the_last_step_is_saved_if_a_worker_is_lost_while_all_write(
         write(folder, comm, *arguments)
 
     monkeypatch.setattr(CheckpointFolder, "write", write_or_wait)
+
+
+@pytest.mark.parametrize("flushes", [False, True])
+@pytest.mark.parametrize("steps", [5, 7], ids=["the last step", "an earlier step"])
+def test_the_last_step_is_saved_if_a_worker_is_lost_while_all_write(
+    tmp_path, writes_until_the_loss, steps, flushes
+):
     ends = run_threads(3, trained, "blocking", tmp_path, steps, 6, flushes, fault_tolerant=True)
     assert resumed("blocking", tmp_path) == [(steps, end) for end in ends]
+
+
+def test_waiting_for_a_checkpoint_that_was_lost_raises(tmp_path, writes_until_the_loss):
+    def work(comm):
+        _, training, saves = start(comm, "blocking", tmp_path, fault_tolerant=True)
+        training.step()
+        saves.save(1)
+        if comm.rank == 2:
+            raise KeyError
+        training.flush()
+        with pytest.raises(RankFailure):
+            saves.wait()
+        return comm.size
+
+    assert run_threads(3, work, fault_tolerant=True) == [2, 2]
 
 
 PREEMPTIBLE = """

@@ -550,12 +550,9 @@ class Checkpoints:
         try:
             self._wait_for_writers()
         except RankFailure as failure:
-            if self._saver is not None:
-                self._saver.report_loss(failure)
-            elif self._members == tuple(self._comm.started_as):
+            if self._saver is None:
                 raise
-            elif self._comm.rank == 0:
-                log.warning(f"a checkpoint was given up: {failure}")
+            self._saver.report_loss(failure)
 
     def _wait_for_writers(self) -> None:
         if self._writing is not None:
@@ -570,6 +567,12 @@ class Checkpoints:
             self.wait()
         except CheckpointError:
             return write
+        except RankFailure as failure:
+            # Once the training has recovered, the next save or ``close`` writes a new checkpoint.
+            if self._survival is None or self._members == tuple(self._comm.started_as):
+                raise
+            if self._comm.rank == 0:
+                log.warning(f"a checkpoint was given up: {failure}")
         return None
 
     def regroup(self) -> None:
