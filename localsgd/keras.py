@@ -45,7 +45,7 @@ class LocalSGD(keras.callbacks.Callback):
     settings have changed. The state of other callbacks is not saved.
 
     A ``Normalization`` gets the statistics to which rank 0 has adapted it. Statistics that are
-    no weights, such as bin boundaries or a vocabulary, must be the same on all workers.
+    not weights, such as bin boundaries or a vocabulary, must be the same on all workers.
 
     A round that is due within an execution of several steps follows it. A second ``fit``, as after
     unfreezing layers, takes the same callback.

@@ -79,8 +79,8 @@ class Telemetry(Listener):
     ) -> None:
         """Collective, to align the ranks' clocks.
 
-        A worker that replaces a lost one records nothing, since it has no rank of its own. One that
-        has joined asynchronous training records itself, unless the folder is that of the job.
+        A replacement for a lost worker writes no telemetry. A worker that joins asynchronous
+        training writes its own, unless the job is already using that folder.
 
         Args:
             folder: where the ranks write their files. It is created if necessary, and existing
