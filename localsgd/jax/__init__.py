@@ -40,9 +40,11 @@ from localsgd.checks import workers_of
 from localsgd.comm import Communicator
 from localsgd.comm.groups.conversion import CommLike
 from localsgd.jax.device_arrays import DeviceArrays, Leaves, copied
+from localsgd.jax.packed import Packed, pack, unpack
 
 # Other wrappers may run Python in each call, so only this class counts as compiled.
 _Jitted = type(jax.jit(lambda: None))
+_packed_copy = jax.jit(lambda tree: pack(copied(tree)))
 
 
 @dataclass
@@ -79,9 +81,8 @@ class Optax:
         update_scale: multiplies the transformation's updates; ``AutoSGD`` changes it in a step.
     """
 
+    # It is ``Packed`` while the program has none of its arrays, so that a step may overwrite them.
     _state: Any
-    # Whether the program has none of the state's arrays, so that a step may overwrite them.
-    _owns_state: bool
 
     def __init__(
         self,
@@ -125,16 +126,19 @@ class Optax:
         self.zero_grad()
         self._set_state(transformation.init(self.params), 0)
 
-        def take(state: Any, leaves: Leaves, gradients: Leaves, scale: float) -> tuple[Any, Any]:
+        def take(
+            packed: Packed, leaves: Leaves, gradients: Leaves, scale: float
+        ) -> tuple[Packed, Leaves]:
             params = self._form.unflatten(leaves)
+            state = unpack(packed)
             updates, state = transformation.update(self._form.unflatten(gradients), state, params)
             if scale != 1:
                 updates = jax.tree_util.tree_map(lambda update: scale * update, updates)
             # JAX gives donated memory to the first results that fit. In another order than that of
             # the arguments, it would have to copy them first.
-            return state, self._form.flatten_up_to(optax.apply_updates(params, updates))
+            return pack(state), self._form.flatten_up_to(optax.apply_updates(params, updates))
 
-        self._take = jax.jit(take, static_argnames="scale", donate_argnames=("state", "leaves"))
+        self._take = jax.jit(take, static_argnames="scale", donate_argnames=("packed", "leaves"))
         self._add = None if loss is None else self.value_and_grad(loss, has_aux=has_aux)
 
     @property
@@ -145,7 +149,7 @@ class Optax:
     @property
     def state(self) -> Mapping[str, Any]:
         """The transformation's state, a pytree, under the key ``"optax"``."""
-        self._owns_state = False
+        self._state = self._unpacked_state()
         return {"optax": self._state}
 
     def add_gradient(self, *data: Any) -> Any:
@@ -181,14 +185,16 @@ class Optax:
         def add(*data: Any) -> Any:
             value, gradients = compute(self._leaves.peek(), *data)
             self._gradients.add(gradients)
-            return (float(value[0]), value[1]) if has_aux else float(value)
+            # ``float`` takes longer for an array of JAX than this conversion does.
+            number = float(np.asarray(value[0] if has_aux else value))
+            return (number, value[1]) if has_aux else number
 
         return add
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Takes one step with the arena's gradient, and sets the gradient to zero."""
         loss = None if closure is None else closure()
-        state = self._state if self._owns_state else copied(self._state)
+        state = self._state if isinstance(self._state, Packed) else _packed_copy(self._state)
         rank = None
         if self._keys.shared is not None:
             rank, bits = self._keys.shared
@@ -199,7 +205,6 @@ class Optax:
         self._leaves.set(moved)
         if self._keys.own:
             self._set_state(self._state, rank)
-        self._owns_state = True
         self.zero_grad()
         return loss
 
@@ -215,7 +220,8 @@ class Optax:
 
     def state_dict(self) -> dict[str, Any]:
         """Copies of the state's leaves by their paths, the parameters' names, and the rank."""
-        (leaves, _), rank = _flattened(self._state), self.arenas[0].comm.rank
+        leaves, _ = _flattened(self._unpacked_state())
+        rank = self.arenas[0].comm.rank
         groups = [dict(self.param_groups[0])]
         return {"state": {"optax": leaves}, "param_groups": groups, "rank": rank}
 
@@ -225,13 +231,16 @@ class Optax:
         Raises:
             ValueError: if it does not fit; the state does not change then.
         """
-        state = _restored("the state of optax", self._state, state_dict["state"].get("optax", {}))
+        saved = state_dict["state"].get("optax", {})
+        state = _restored("the state of optax", self._unpacked_state(), saved)
         self._set_state(state, state_dict.get("rank"))
+
+    def _unpacked_state(self) -> Any:
+        return unpack(self._state) if isinstance(self._state, Packed) else self._state
 
     def _set_state(self, state: Any, rank: int | None) -> None:
         """Takes a state whose random keys are those of this rank, or of another one."""
         self._state = self._own_keys(state, rank)
-        self._owns_state = False
         leaves = tree_leaves(self._state, is_leaf=_is_noise_state)
         self._keys.own = [
             leaf if _is_key(leaf) else leaf.rng_key
@@ -299,7 +308,8 @@ class TrainStep(Optax):
             TypeError: if it returns no state to which it has applied gradients.
             ValueError: if it has applied them twice, or has changed a parameter in another way.
         """
-        gradients, rest, others, are_equal = self._run(self._leaves.get(), self._rest, *data)
+        gradients, rest, others, are_equal = self._run(self._leaves.peek(), self._rest, *data)
+        # This waits for the computation, which may read the arena.
         self._require_unchanged(np.asarray(are_equal))
         self._gradients.add(gradients)
         self._rest = rest
@@ -361,7 +371,7 @@ def _are_equal(first: Leaves, second: Leaves) -> Any:
 
 def _as_gradient_of(leaf: Any, gradient: Any) -> Any:
     """A program may compute its gradients in another dtype, or with numpy."""
-    if isinstance(gradient, jax.Array) and gradient.aval == leaf.aval:
+    if isinstance(gradient, jax.Array) and gradient.aval == jax.typeof(leaf):
         return gradient
     return jax.numpy.broadcast_to(jax.numpy.array(gradient, leaf.dtype), leaf.shape)
 

@@ -61,10 +61,11 @@ class DeviceArrays:
         """Replaces all values; None sets them to zero."""
         self._on_device = {} if leaves is None else dict(zip(self._views, leaves, strict=True))
         self._version += 1
-        self._stale.update(self._views)
-        self._flat.flags.writeable = False
-        while self._changed:
-            self._views[self._changed.pop()].flags.writeable = False
+        if len(self._stale) < len(self._views):
+            self._stale.update(self._views)
+            self._flat.flags.writeable = False
+            while self._changed:
+                self._views[self._changed.pop()].flags.writeable = False
 
     def add(self, leaves: Leaves) -> None:
         """Adds to all values. It may keep the given arrays, so these must never be donated."""

@@ -1,5 +1,6 @@
 """JAX's arrays stay on their device, and the arena gets them only when something needs them."""
 
+import gc
 from functools import partial
 
 import jax
@@ -147,3 +148,65 @@ def test_outer_momentum_does_not_move_a_model_that_was_restored_through_the_aren
         return {name: values.tolist() for name, values in model.params.items()}
 
     assert run_threads(2, work) == [{name: it.tolist() for name, it in START.items()}] * 2
+
+
+# The last one is too large to be joined with the others.
+SHAPES = {"scalar": (), "empty": (0, 3), "vector": (5,), "matrix": (3, 7), "large": (129, 64)}
+
+
+def random_params(seed):
+    rng = np.random.default_rng(seed)
+    return {name: jnp.float32(rng.normal(size=shape)) for name, shape in SHAPES.items()}
+
+
+@pytest.mark.parametrize(
+    "transformation",
+    [
+        optax.adamw(0.1),
+        optax.adam(0.1, mu_dtype=jnp.bfloat16),
+        optax.inject_hyperparams(optax.sgd)(optax.linear_schedule(0.1, 0, 9), momentum=0.9),
+        optax.MultiSteps(optax.adam(0.1), 2),
+        optax.masked(optax.trace(0.5), {name: name != "vector" for name in SHAPES}),
+        optax.chain(optax.add_noise(0.1, 0.5, key=0), optax.rmsprop(0.1)),
+    ],
+)
+def test_the_state_is_that_of_optax_whether_or_not_the_program_reads_it(transformation):
+    params = random_params(0)
+    unread, read = (Optax(params, transformation, loss, solo()) for _ in range(2))
+    state = transformation.init(params)
+    for target in (1.0, 2.0, 3.0, 4.0, 5.0):
+        updates, state = transformation.update(jax.grad(loss)(params, target), state, params)
+        params = optax.apply_updates(params, updates)
+        for model in (unread, read):
+            model.step(partial(model.add_gradient, target))
+        assert jax.tree.structure(read.state["optax"]) == jax.tree.structure(state)
+
+    def arrays(tree):
+        leaves = jax.tree.leaves(tree)
+        return [leaf for leaf in leaves if jnp.issubdtype(leaf.dtype, jnp.number)]
+
+    found = [arrays((model.params, model.state["optax"])) for model in (unread, read)]
+    for first, second, wanted in zip(*found, arrays((params, state)), strict=True):
+        np.testing.assert_array_equal(first, second, strict=True)
+        assert (first.dtype, first.shape) == (wanted.dtype, wanted.shape)
+        # XLA may fuse a product with a sum.
+        tolerance = 1e-2 if "bfloat16" in str(jax.tree.map(jnp.result_type, state)) else 1e-5
+        np.testing.assert_allclose(np.float32(first), np.float32(wanted), tolerance, tolerance)
+
+
+def test_the_state_of_many_small_parameters_takes_few_arrays():
+    def arrays_of_a_model(count):
+        before = len(jax.live_arrays())
+        params = [np.ones(4, np.float32)] * count
+        model = Optax(params, optax.adam(0.1), lambda params: sum(map(jnp.sum, params)), solo())
+        model.step(model.add_gradient)
+        model.state_dict()
+        return len(jax.live_arrays()) - before
+
+    gc.collect()
+    gc.disable()
+    try:
+        # One for each parameter, one for both moments of all, and the count.
+        assert arrays_of_a_model(20) == 22
+    finally:
+        gc.enable()
