@@ -94,8 +94,8 @@ class WriteWatch:
         self._step = self._write = self._moved = xp.zeros_like(self._rounding)
         self._no_write = xp.zeros_like(self._rounding[0], dtype=bool)
         self._checks = 0
-        # The samples around the steps that ``_step`` and ``_moved`` do not include yet.
-        self._unmeasured: list[tuple[Values, Values]] = []
+        # The changes of the sample in the steps that ``_step`` and ``_moved`` do not include yet.
+        self._unmeasured: list[Values] = []
         self.sample = read()
         self.history = WriteHistory(self.sample, operations)
 
@@ -188,16 +188,17 @@ class WriteWatch:
         """Call it after the step's round, if there is one."""
         before = self.sample
         self.sample = self.read()
-        self._unmeasured.append((before, self.sample))
+        self._unmeasured.append(self.sample - before)
         if len(self._unmeasured) >= _MOST_UNMEASURED:
             self._measure_steps()
 
     def _measure_steps(self) -> None:
+        if not self._unmeasured:
+            return
         xp = self._ops.xp
-        for before, after in self._unmeasured:
-            change = after - before
-            length = xp.nan_to_num(self._ops.norms(change), nan=0, posinf=0)
+        changes = xp.stack(self._unmeasured)
+        lengths = xp.nan_to_num(self._ops.norms(changes), nan=0, posinf=0)
+        for length, moved in zip(lengths, xp.count_nonzero(changes, 2), strict=True):
             self._step = xp.maximum(length, self._step / 2)
-            moved = xp.count_nonzero(change, 1)
             self._moved = xp.where(moved > 0, moved, self._moved)
         self._unmeasured.clear()

@@ -41,7 +41,10 @@ class HostCopies:
         self._runs = [*_runs_of(self.homes, places)]
 
     def downloads(self, gradients: Sequence[Tensor]) -> list[Pair]:
-        """The copies that bring these dense gradients to the host."""
+        """The copies that bring these dense gradients to the host; it makes those of the CPU."""
+        if _are_on_cpu(gradients):
+            torch._foreach_copy_(self.homes, [*gradients])
+            return []
         for gradient in {gradient.get_device(): gradient for gradient in gradients}.values():
             pin(self._flat, gradient.device)
         copies: list[Pair] = []
@@ -55,6 +58,9 @@ class HostCopies:
 
     def upload(self, gradients: Sequence[Tensor | None]) -> None:
         """Overwrites the gradients with the host's values, except where they are None."""
+        if _are_on_cpu(gradients):
+            torch._foreach_copy_([*gradients], self.homes)
+            return
         copies: list[Pair] = []
         joined: list[tuple[Sequence[Tensor], Tensor]] = []
         for positions, memory in self._runs:
@@ -90,6 +96,10 @@ def _runs_of(homes: Sequence[Tensor], places: Sequence[Place]) -> Iterator[_Run]
         if dtype is not None and len(positions) > 1 and stop > start:
             memory = torch.from_numpy(arena.grad.flat[start:stop].view(np.uint8)).view(dtype)
         yield _Run(slice(positions[0], positions[-1] + 1), memory)
+
+
+def _are_on_cpu(gradients: Sequence[Tensor | None]) -> TypeGuard[Sequence[Tensor]]:
+    return all(gradient is not None and gradient.is_cpu for gradient in gradients)
 
 
 def _share_a_device(gradients: Sequence[Tensor | None]) -> TypeGuard[Sequence[Tensor]]:

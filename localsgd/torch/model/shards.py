@@ -84,7 +84,10 @@ def handle_of(tensor: Tensor) -> Tensor:
     its parameters. So each parameter has an empty tensor as an attribute, which can be saved and
     copied.
     """
-    return vars(tensor).setdefault("_localsgd", torch.empty(0)) if is_sharded(tensor) else tensor
+    if type(tensor) is Parameter or not is_sharded(tensor):
+        return tensor
+    handle: Tensor = vars(tensor).setdefault("_localsgd", torch.empty(0))
+    return handle
 
 
 def replaced_by_sharding(tensor: Tensor) -> bool:

@@ -167,7 +167,8 @@ class AutoSGD(auto.AutoSGD, Method):
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Removes the gradients. If other workers take a step with theirs, it counts as skipped."""
         if (stage := self._stage) is not None:
-            has_gradients = stage.has_passed
+            has_gradients = stage.has_passed or self._has_missed_pass(stage)
+            stage.hooks.record_zero_grad(is_regular=set_to_none and stage.group is None)
             stage.forget_passes(self._own_params())
             self._eval_passes.record_zero_grad()
             if has_gradients:
@@ -176,6 +177,12 @@ class AutoSGD(auto.AutoSGD, Method):
             if has_gradients and self._discards.record_discard(params) and self.comm.size > 1:
                 self._count_if_skipped()
         super().zero_grad(set_to_none)
+
+    def _has_missed_pass(self, stage: GradientStage) -> bool:
+        if not stage.hooks.may_have_missed(self._own_params()):
+            return False
+        stage.hooks.restore()
+        return _belongs_to_step(self._eval_passes, self._discards)
 
     def _own_params(self) -> Iterator[Tensor]:
         return (param for group in self.param_groups for param in group["params"])
@@ -242,6 +249,7 @@ class AutoSGD(auto.AutoSGD, Method):
 
     def _record_step(self) -> None:
         if (stage := self._stage) is not None:
+            stage.hooks.record_step(is_regular=stage.has_local_pass)
             self._discards.record_step()
             self._eval_passes.record_step(
                 ends_in_eval=stage.changes_after_pass is not None, has_other_pass=stage.has_passed
