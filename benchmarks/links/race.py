@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from benchmarks.links import sides
@@ -35,8 +36,9 @@ class Outcome(NamedTuple):
 type Outcomes = dict[tuple[int, str], list[Outcome]]
 
 
-def race(task: Task, results: Results) -> None:
-    """Runs what the results lack. The machine must be idle otherwise."""
+def race(task: Task, results: Results, ratios: Sequence[int] = ()) -> None:
+    """Runs what the results lack, for these or all ratios. The machine must be idle otherwise."""
+    ratios = ratios or task.ratios
     tuning = Tuning(task, results)
     winners = {method: tuning.baseline(method) for method in sides.TUNED}
     single = tuning.one_machine()
@@ -49,11 +51,24 @@ def race(task: Task, results: Results) -> None:
         # Without local steps, runs mostly wait for the link, and take as long as all others.
         methods = sides.OURS if seed == SEEDS[0] else [sides.LOCAL_STEPS]
         ours = [Side(method, ddp.lr) for method in methods]
-        for ratio in task.ratios:
+        for ratio in ratios:
             for side in (*ours, *(winners[method][ratio] for method in sides.TUNED)):
                 results.runs([Training(task.name, side, task.steps, seed, ratio)])
-    for ratio in task.ratios:
+    for ratio in ratios:
         results.runs([Training(task.name, ddp, TIMED_STEPS, SEEDS[0], ratio)])
+
+
+def finished_ratios(task: Task, results: Results) -> list[int]:
+    """Those whose race the results have; DDP is timed last."""
+    return sorted(
+        training.ratio
+        for training in results.stored
+        if training.task == task.name and _is_slow_ddp(training)
+    )
+
+
+def _is_slow_ddp(training: Training) -> bool:
+    return training.side.method == sides.DDP and training.steps == TIMED_STEPS
 
 
 def outcomes(task: Task, results: Results) -> Outcomes:
@@ -62,7 +77,7 @@ def outcomes(task: Task, results: Results) -> Outcomes:
     slow_ddp = {
         training.ratio: run.passes + (task.steps - TIMED_STEPS) * run.step_s / max(run.pass_s)
         for training, run in runs.items()
-        if training.side.method == sides.DDP and training.steps == TIMED_STEPS
+        if _is_slow_ddp(training)
     }
     table: Outcomes = defaultdict(list)
     for seed in SEEDS:
