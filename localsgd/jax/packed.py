@@ -77,8 +77,8 @@ def _split(joined: dict[str, Any], places: tuple[_Place | None, ...]) -> dict[in
 
 
 def _is_joinable(leaf: Any) -> bool:
-    """A weak type, as that of a Python number, would be lost."""
-    if not isinstance(leaf, jax.Array) or jax.typeof(leaf).weak_type:
+    """A scalar may be a number that the program has set, whose weak type must stay."""
+    if not isinstance(leaf, jax.Array) or not leaf.ndim or any(jax.typeof(leaf).sharding.spec):
         return False
     is_float = jnp.issubdtype(leaf.dtype, jnp.floating)
     return bool(is_float and leaf.size * leaf.dtype.itemsize <= _SMALL_BYTES)

@@ -22,6 +22,7 @@ from localsgd import (
     solo,
 )
 from localsgd.jax import Optax, TrainStep
+from localsgd.jax.packed import pack, unpack
 
 pytestmark = pytest.mark.ci
 
@@ -210,3 +211,20 @@ def test_the_state_of_many_small_parameters_takes_few_arrays():
         assert arrays_of_a_model(20) == 22
     finally:
         gc.enable()
+
+
+def test_a_rate_that_the_program_sets_lets_the_step_reuse_the_state():
+    """Otherwise JAX would warn of donated buffers."""
+    model = Optax(START, optax.inject_hyperparams(optax.adam)(0.25), loss, solo())
+    for rate in (0.5, 0.0):
+        model.state["optax"].hyperparams["learning_rate"] = rate
+        model.step(partial(model.add_gradient, 3.0))
+    assert model.params["a"].tolist() == pytest.approx([1.5] * 4, rel=1e-4)
+
+
+def test_sharded_arrays_of_the_state_stay_as_they_are():
+    mesh = jax.make_mesh((1,), ("x",))
+    specs = [jax.P(None, "x"), jax.P("x", None), jax.P(None, None)]
+    tree = [jax.device_put(jnp.ones((2, 2)), jax.NamedSharding(mesh, spec)) for spec in specs]
+    restored = unpack(jax.jit(pack)(tree))
+    assert [*map(jax.typeof, restored)] == [*map(jax.typeof, tree)]
