@@ -2,7 +2,8 @@
 
 Averaging needs a hook on each parameter. In local steps a stage only needs to learn that there was
 a pass, so a regular loop keeps the hooks of the first and the last parameter. Such a loop sets the
-gradients to None before each pass, so a gradient shows a pass that has reached neither.
+gradients to None before each pass, so a gradient shows a pass that has reached neither. It does not
+show that pass's mode, which is taken to be that of the last ``zero_grad``.
 """
 
 from __future__ import annotations

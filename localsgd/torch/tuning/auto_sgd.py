@@ -168,7 +168,8 @@ class AutoSGD(auto.AutoSGD, Method):
         """Removes the gradients. If other workers take a step with theirs, it counts as skipped."""
         if (stage := self._stage) is not None:
             has_gradients = stage.has_passed or self._has_missed_pass(stage)
-            stage.hooks.record_zero_grad(is_regular=set_to_none and stage.group is None)
+            is_local = stage.group is None and self._eval_passes.averages_now()
+            stage.hooks.record_zero_grad(is_regular=set_to_none and is_local)
             stage.forget_passes(self._own_params())
             self._eval_passes.record_zero_grad()
             if has_gradients:

@@ -9,6 +9,7 @@ from torch.optim import SGD
 
 from localsgd import run_threads
 from localsgd.torch import AutoSGD
+from localsgd.torch.gradients import stage
 
 pytestmark = pytest.mark.main
 
@@ -113,3 +114,22 @@ def test_the_first_synchronous_pass_is_averaged_whichever_parameters_it_reaches(
     first, second = run_threads(2, work, hosts="1+1")
     assert first == second
     assert first[1:] == (False, 6)
+
+
+@pytest.mark.parametrize("kind", ["eval", "capture"])
+def test_a_pass_that_is_no_step_is_not_counted_whatever_its_gradients(kind, monkeypatch):
+    def work(comm):
+        model, optimizer = start(comm, LOCAL)
+        take_steps(model, optimizer, comm.rank, range(LATE))
+        comm.barrier()
+        if kind == "capture":
+            monkeypatch.setattr(stage, "is_capturing", lambda device: True)
+        model.train(kind != "eval")
+        optimizer.zero_grad()
+        run_pass(model[1] if kind == "eval" else model, comm.rank, LATE)
+        model[1].bias.grad.fill_(torch.nan)
+        model.train()
+        optimizer.zero_grad()
+        return optimizer.steps
+
+    assert run_threads(2, work, hosts="1+1") == [LATE] * 2
