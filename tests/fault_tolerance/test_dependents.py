@@ -18,7 +18,9 @@ from localsgd import (
     lr,
     optim,
     run_threads,
+    solo,
 )
+from localsgd.operations.fault_tolerance.parts import Parts
 
 
 @pytest.mark.parametrize("interval", [1, 4])
@@ -71,6 +73,18 @@ def test_samples_random_numbers_and_learning_rate_of_a_worker_that_joins(interva
         batches += [sample for batch, *_ in taken for sample in batch]
         numbers += [taken[0][2], *(own for _, own, *_ in taken)]
     assert len(set(numbers)) == len(numbers) and len(set(batches)) == len(batches)
+
+
+@pytest.mark.parametrize(("step", "stepped", "wanted"), [(1, 0, 0), (5, 1, 1), (5, 4, 5)])
+def test_a_worker_that_joins_steps_a_scheduler_only_if_it_has_followed_each_step(
+    step, stepped, wanted
+):
+    inner = optim.SGD(Arena({"w": np.zeros(1)}, solo()), lr=1.0)
+    theirs, own = (lr.Scheduler(inner, lr.constant()) for _ in range(2))
+    for _ in range(stepped):
+        theirs.step()
+    Parts([own], ()).take_over([theirs.state_dict()], step)
+    assert own.last_step == wanted
 
 
 @pytest.mark.long

@@ -84,7 +84,7 @@ class Parts:
                 part.take_over(state)
             elif isinstance(part, Stateful):
                 part.load_state_dict(state)
-                if _stepped(part) == step - 1:
+                if 0 < _stepped(part) == step - 1:
                     # The others step it after every training step, so also after this one.
                     _step_until(part, step)
 
