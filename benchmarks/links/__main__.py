@@ -1,4 +1,4 @@
-"""Runs what the results lack, and rewrites the benchmark's tables and picture. Needs root."""
+"""Runs what the results lack, and rewrites the benchmark's tables. Needs root."""
 
 from __future__ import annotations
 
@@ -6,14 +6,12 @@ import argparse
 import math
 from pathlib import Path
 
-from benchmarks.jobs import ROOT
 from benchmarks.links import sides, tables
-from benchmarks.links.picture import draw
-from benchmarks.links.race import outcomes, race
+from benchmarks.links.race import finished_ratios, outcomes, race
 from benchmarks.links.runs import Results
-from benchmarks.links.task import FOLDER, TASKS, Task
+from benchmarks.links.task import FOLDER, RATIOS, TASKS, Task
 from benchmarks.links.tuning import Tuning
-from benchmarks.readme import publish, show
+from benchmarks.readme import publish
 
 
 def tune(task: Task, results: Results) -> None:
@@ -29,9 +27,8 @@ def tune(task: Task, results: Results) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument(
-        "--task", choices=TASKS, help="run only this task, and only print its tables"
-    )
+    parser.add_argument("--task", choices=TASKS, help="run only this task")
+    parser.add_argument("--ratio", type=int, choices=RATIOS, help="run only on this link")
     parser.add_argument(
         "--tune", action="store_true", help="only tune the baselines; the machine may be busy"
     )
@@ -49,18 +46,11 @@ def main() -> None:
     if given.tune:
         return
     for task in tasks:
-        race(task, results)
-    races = {task: outcomes(task, results) for task in tasks}
-    reports = [
-        tables.speedups(races, results),
-        tables.sizes(races, results),
-        tables.variants(races),
-    ]
-    if given.task:
-        show(reports)
-    else:
-        publish(reports)
-        draw(races, ROOT / "docs/pictures/links.png")
+        if given.ratio in (None, *task.ratios):
+            race(task, results, [given.ratio] if given.ratio else task.ratios)
+    finished = [task._replace(ratios=finished_ratios(task, results)) for task in TASKS.values()]
+    races = {task: outcomes(task, results) for task in finished if task.ratios}
+    publish([tables.speedups(races, results), tables.sizes(races, results), tables.variants(races)])
 
 
 if __name__ == "__main__":

@@ -22,8 +22,9 @@ _GOALS = {(SCRATCH, 16): 1.20, (FINE_TUNING, 4): 1.22}
 def overhead(results: Results) -> Report:
     """``results`` gives the learning rates and the links; the runs are always measured again."""
     question = (
-        "A whole run's time per step, in [passes](#counting-in-passes), for each of three seeds. "
-        "Post-local SGD has one final average, the least that two hosts can communicate."
+        "A whole run's time per step, in [passes](README.md#counting-in-passes), for each of "
+        "three seeds. Post-local SGD has one final average, the least that two hosts can "
+        "communicate."
     )
     report = Report("links_overhead", question, command="make bench-overhead")
     report.columns = ["task, ratio", sides.POST_LOCAL, f"`{sides.LOCAL_STEPS}`"]

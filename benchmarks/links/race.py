@@ -58,13 +58,10 @@ def race(task: Task, results: Results, ratios: Sequence[int] = ()) -> None:
         results.runs([Training(task.name, ddp, TIMED_STEPS, SEEDS[0], ratio)])
 
 
-def finished_ratios(task: Task, results: Results) -> list[int]:
+def finished_ratios(task: Task, results: Results) -> tuple[int, ...]:
     """Those whose race the results have; DDP is timed last."""
-    return sorted(
-        training.ratio
-        for training in results.stored
-        if training.task == task.name and _is_slow_ddp(training)
-    )
+    timed = [each for each in results.stored if each.task == task.name and _is_slow_ddp(each)]
+    return tuple(sorted(training.ratio for training in timed))
 
 
 def _is_slow_ddp(training: Training) -> bool:

@@ -8,15 +8,18 @@ from statistics import fmean
 
 from benchmarks.links import sides
 from benchmarks.links.race import Outcome, Outcomes
-from benchmarks.links.runs import Results, link_with_ratio
+from benchmarks.links.runs import Results
 from benchmarks.links.task import FINE_TUNING, SCRATCH, Task
 from benchmarks.links.tuning import Tuning
 from benchmarks.report import Goal, Report
 
 _COMMAND = "make bench-links"
-_OVER_ONE_MACHINE = {SCRATCH: 1.6, FINE_TUNING: 1.5}
+_OVER_ONE_MACHINE = {SCRATCH.name: 1.6, FINE_TUNING.name: 1.5}
 _DEFAULT_OVER_ONE_MACHINE = {4: 1.5, 16: 1.1, 64: 0.5}
-_OVER_BASELINES = {SCRATCH: {4: 1.15, 16: 1.15, 64: 1.3}, FINE_TUNING: {4: 1.0, 16: 1.0, 64: 1.15}}
+_OVER_BASELINES = {
+    SCRATCH.name: {4: 1.15, 16: 1.15, 64: 1.3},
+    FINE_TUNING.name: {4: 1.0, 16: 1.0, 64: 1.15},
+}
 
 
 def speedups(races: Mapping[Task, Outcomes], results: Results) -> Report:
@@ -27,12 +30,11 @@ def speedups(races: Mapping[Task, Outcomes], results: Results) -> Report:
     report = Report("links", question, command=_COMMAND)
     links = [(task, ratio) for task in races for ratio in task.ratios]
     report.columns = ["task, ratio", *(f"{task.name}, {ratio}" for task, ratio in links)]
-    rates = [link_with_ratio(task, ratio, results.bare_s(task)).rate_mbit for task, ratio in links]
-    report.rows.append(["Mbit/s", *(f"{rate:.3g}" for rate in rates)])
+    report.rows.append(["Mbit/s", *(_rates(task, ratio, results) for task, ratio in links)])
     for method in (*sides.OURS, *sides.BASELINES):
         report.rows.append([method, *(_cell(races[task][ratio, method]) for task, ratio in links)])
     for task, ratio in links:
-        if task in _OVER_ONE_MACHINE:
+        if task.name in _OVER_ONE_MACHINE:
             report.goals += _goals(task, ratio, races[task])
     return report
 
@@ -84,14 +86,25 @@ def _goals(task: Task, ratio: int, table: Outcomes) -> list[Goal]:
     ours = _mean(table[ratio, sides.LOCAL_STEPS])
     default = _mean(table[ratio, sides.WRAP])
     best = max(_mean(table[ratio, method]) for method in sides.BASELINES)
+    over_baselines = _OVER_BASELINES[task.name][ratio]
     where = f"{task.name}, {ratio}"
     return [
-        Goal("over one machine", where, ours, _OVER_ONE_MACHINE[task], True, "times"),
-        Goal("over baselines", where, ours / best, _OVER_BASELINES[task][ratio], True, "times"),
+        Goal("over one machine", where, ours, _OVER_ONE_MACHINE[task.name], True, "times"),
+        Goal("over baselines", where, ours / best, over_baselines, True, "times"),
         Goal(
             "without local steps", where, default, _DEFAULT_OVER_ONE_MACHINE[ratio], True, "times"
         ),
     ]
+
+
+def _rates(task: Task, ratio: int, results: Results) -> str:
+    """Each run has its own, which follows the machine's speed."""
+    rates = [
+        run.rate_mbit
+        for training, run in results.stored.items()
+        if (training.task, training.ratio) == (task.name, ratio)
+    ]
+    return f"{min(rates):.3g} - {max(rates):.3g}"
 
 
 def _mean(of_seeds: Sequence[Outcome]) -> float:

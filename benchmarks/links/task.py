@@ -19,6 +19,7 @@ FOLDER = ROOT / "out/links"
 _PYTHIA = FOLDER / "pythia.pt"
 _GPT = Shape(letters=128, context=32, width=128, layers=4)
 _EVALUATED_ROWS = 16
+RATIOS = (4, 16, 64)
 
 
 def linear_decay(step: int, steps: int) -> float:
@@ -51,7 +52,7 @@ class Task(NamedTuple):
     single_batches: tuple[int, ...]
     first_lr: float
     schedule: Callable[[int, int], float] = linear_decay
-    ratios: tuple[int, ...] = (4, 16, 64)
+    ratios: tuple[int, ...] = RATIOS
 
 
 SCRATCH = Task(

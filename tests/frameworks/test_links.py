@@ -14,7 +14,7 @@ from benchmarks.links import checks, clock, runs, sides
 from benchmarks.links.clock import PassClock
 from benchmarks.links.curve import Curve
 from benchmarks.links.overhead import overhead
-from benchmarks.links.race import outcomes, race
+from benchmarks.links.race import finished_ratios, outcomes, race
 from benchmarks.links.runs import PUBLISHED, Results, Run
 from benchmarks.links.sides import Side, Training
 from benchmarks.links.task import SCRATCH
@@ -252,5 +252,9 @@ def test_a_race_that_is_out_of_time_continues_from_its_file(tmp_path):
 
     with pytest.raises(SystemExit, match="repeat the command"):
         race(TASK, Timed(tmp_path / "results", limit_s=0))
-    race(TASK, Timed(tmp_path / "results"))
+    results = Timed(tmp_path / "results")
+    race(TASK, results, [16])
+    assert finished_ratios(TASK, results) == (16,)
+    race(TASK, results)
+    assert finished_ratios(TASK, results) == (4, 16, 64)
     race(TASK, Timed(tmp_path / "results", limit_s=0))
