@@ -47,7 +47,7 @@ def main() -> None:
         return
     for task in tasks:
         if given.ratio in (None, *task.ratios):
-            race(task, results, [given.ratio] if given.ratio else task.ratios)
+            race(task, results, given.ratio)
     finished = [task._replace(ratios=finished_ratios(task, results)) for task in TASKS.values()]
     races = {task: outcomes(task, results) for task in finished if task.ratios}
     publish([tables.speedups(races, results), tables.sizes(races, results), tables.variants(races)])

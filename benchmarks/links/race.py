@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
 from typing import NamedTuple
 
 from benchmarks.links import sides
@@ -36,9 +35,9 @@ class Outcome(NamedTuple):
 type Outcomes = dict[tuple[int, str], list[Outcome]]
 
 
-def race(task: Task, results: Results, ratios: Sequence[int] = ()) -> None:
-    """Runs what the results lack, for these or all ratios. The machine must be idle otherwise."""
-    ratios = ratios or task.ratios
+def race(task: Task, results: Results, only_ratio: int | None = None) -> None:
+    """Runs what the results lack, for one or all ratios. The machine must be idle otherwise."""
+    ratios = task.ratios if only_ratio is None else (only_ratio,)
     tuning = Tuning(task, results)
     winners = {method: tuning.baseline(method) for method in sides.TUNED}
     single = tuning.one_machine()

@@ -253,7 +253,7 @@ def test_a_race_that_is_out_of_time_continues_from_its_file(tmp_path):
     with pytest.raises(SystemExit, match="repeat the command"):
         race(TASK, Timed(tmp_path / "results", limit_s=0))
     results = Timed(tmp_path / "results")
-    race(TASK, results, [16])
+    race(TASK, results, 16)
     assert finished_ratios(TASK, results) == (16,)
     race(TASK, results)
     assert finished_ratios(TASK, results) == (4, 16, 64)

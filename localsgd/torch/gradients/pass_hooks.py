@@ -3,7 +3,8 @@
 Averaging needs a hook on each parameter. In local steps a stage only needs to learn that there was
 a pass, so a regular loop keeps the hooks of the first and the last parameter. Such a loop sets the
 gradients to None before each pass, so a gradient shows a pass that has reached neither. It does not
-show that pass's mode, which is taken to be that of the last ``zero_grad``.
+show that pass's mode: it counts as a training pass if the model is in train mode in the calls of
+``zero_grad`` before and after it.
 """
 
 from __future__ import annotations
