@@ -181,7 +181,7 @@ OF_TORCH = {
     swa_and_ema: {},
     a_scheduler_and_step_hooks: {},
     schedule_free: dict.fromkeys(
-        METHODS.keys() - MEANS - {"sparse", "hierarchical sparse"},
+        METHODS.keys() - MEANS - {"sparse", "hierarchical sparse", "low rank"},
         "rounds that take the mean|can only average parameters|must have a torch.optim.SGD",
     ),
     a_compiled_step: {},
