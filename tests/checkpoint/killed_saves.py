@@ -80,6 +80,8 @@ def explore(comm: Communicator, root: Path, depth: int, is_as_released: bool) ->
             saved = Save((step or 0) + job.steps, next(numbers))
             mark.update(number=saved.number, rank=comm.rank)
             saves.save(saved.step)
+            # Otherwise a collective of close() would record the disk while the writer changes it.
+            saves.wait()
         return saved
 
     def check(before: Save | None, saved: Save, has_ended: bool) -> Save | None:

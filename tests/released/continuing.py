@@ -26,7 +26,7 @@ CORRECTED: dict[tuple[str, str], str] = {
 }
 CORRECTED |= {
     (release, "low rank, outer SGD"): "low-rank rounds continue without outer momentum"
-    for release in ("4fa9198", "b2ff26f", "d0c7cda", "f6762daa")
+    for release in ("4fa9198", "b2ff26f", "d0c7cda", "f6762daa", "b60d366c")
 }
 
 
