@@ -13,6 +13,7 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import zip_longest
 from pathlib import Path
 
 import numpy as np
@@ -27,7 +28,7 @@ from hypothesis.stateful import (
 )
 
 from localsgd import Guard, NotFiniteError, every, lr
-from support.by_hand import ASYNCHRONOUS, GOSSIP, METHODS, PERIOD, mean_of_finite
+from support.by_hand import ASYNCHRONOUS, GOSSIP, METHODS, PERIOD
 from support.live_job import LiveJob, Twins
 from support.situations import SHAPES, UNEVEN, first_values
 
@@ -176,10 +177,19 @@ class Worker:
         keys = enumerate(key for layer in SHAPES for key in self.program.keys(layer))
         return {number: np.array(as_array(found[key])) for number, key in keys if key in found}
 
+    def merged(self):
+        """The values with which another number of workers resumes: their mean as in a flush."""
+        averager = self.training.averager
+        keys = [key for layer in SHAPES for key in self.program.keys(layer)]
+        return [
+            averager.mean_now(values, averager.weights(averager.level_of(key)))
+            for key, values in zip_longest(keys, self.values())
+        ]
+
     def save(self, number):
         if self.by_hand:
             self.training.regroup()
-            return self.values(), deepcopy(self.training.state_dict())
+            return self.values(), self.merged(), deepcopy(self.training.state_dict())
         self.hold(lambda: (self.saves.save(number), self.saves.wait()))
         return None
 
@@ -189,14 +199,12 @@ class Worker:
         if not self.by_hand:
             assert self.hold(self.saves.load) == saved.number
             return
-        comm, of_all = self.program.comm, [values for values, _ in saved.by_hand]
-        is_resized = len(of_all) != comm.size
-        values = (
-            [*map(mean_of_finite, zip(*of_all, strict=True))] if is_resized else of_all[comm.rank]
-        )
+        comm = self.program.comm
+        of_all, merged, states = zip(*saved.by_hand, strict=True)
+        values = of_all[comm.rank] if len(of_all) == comm.size else merged[0]
         if self.options.has_buffers:
             *values, self.program.seen()[...] = values
-        state = self.training.resized([state for _, state in saved.by_hand])
+        state = self.training.resized(states)
         self.program.load((values, deepcopy(state)))
 
     def copy(self, setup):
