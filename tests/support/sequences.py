@@ -180,6 +180,7 @@ class Worker:
     def merged(self):
         """The values with which another number of workers resumes: their mean as in a flush."""
         averager = self.training.averager
+        # The values may end with a buffer, which has no key.
         keys = [key for layer in SHAPES for key in self.program.keys(layer)]
         return [
             averager.mean_now(values, averager.weights(averager.level_of(key)))
