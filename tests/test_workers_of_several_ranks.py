@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import threading
 import warnings
 from functools import partial
 from pathlib import Path
@@ -35,6 +34,7 @@ from localsgd import (
     optim,
     run_threads,
 )
+from localsgd.simulate import simulate
 from support.averager_kinds import KINDS, Kind
 from support.workers import compute, outcomes
 
@@ -285,30 +285,33 @@ def test_a_worker_restarts_in_asynchronous_training_if_one_of_its_ranks_has_a_na
     assert found[0][0] == found[1][0] == 0 < found[2][0] == found[3][0]
 
 
+def steps_of_one(comm: Communicator, lost: int) -> tuple[int, list[float]]:
+    """Fifty asynchronous steps that each add 1, unless this rank is lost after the third."""
+    rank = comm.rank
+    workers, training, arena = asynchronous(comm, period=2, staleness=1000)
+    for step in range(50):
+        if (rank, step) == (lost, 3):
+            raise MemoryError("this rank is lost")
+        arena.grad.flat[...] = -1.0
+        training.step()
+        compute()
+    training.flush()
+    return workers.size, arena.flat.tolist()
+
+
 @pytest.mark.parametrize("lost", [0, 3])
 def test_others_continue_asynchronous_training_when_a_worker_loses_a_rank(lost: int) -> None:
-    # Steps that a worker takes far behind the other would be added to its steps, not averaged.
-    in_step = threading.Barrier(4, timeout=120)
-
-    def body(comm: Communicator) -> tuple[int, list[float]]:
-        rank = comm.rank
-        workers, training, arena = asynchronous(comm, period=2, staleness=1000)
-        for step in range(50):
-            if (rank, step) == (lost, 3):
-                raise MemoryError("this rank is lost")
-            arena.grad.flat[...] = -1.0
-            training.step()
-            compute()
-            if rank // 2 != lost // 2:
-                in_step.wait()
-        training.flush()
-        return workers.size, arena.flat.tolist()
-
-    found = run_threads(6, body, fault_tolerant=True)
+    found = run_threads(6, steps_of_one, lost, fault_tolerant=True)
     assert [size for size, _ in found] == [2] * 4
-    for rank, (_, values) in enumerate(found):
-        # The lost worker's last copy may have been merged.
-        assert values == found[rank % 2][1] == pytest.approx([50.0] * (2 + rank % 2), rel=0.1)
+    assert found[:2] == found[2:]
+
+
+@pytest.mark.parametrize("lost", [0, 3])
+def test_a_worker_that_loses_a_rank_costs_the_others_no_step(lost: int) -> None:
+    """The clock is simulated, since a merge weighs copies by their steps, which timing decides."""
+    cluster = {"workers": 6, "hosts": "6", "network": "host=50GB/s,1us", "step_time_s": 1e-3}
+    found = simulate(partial(steps_of_one, lost=lost), faults={}, **cluster).results
+    assert found == [(2, [50.0] * 2), (2, [50.0] * 3)] * 2
 
 
 def test_what_cannot_work_in_parts_is_refused_when_it_is_made(tmp_path: Path) -> None:
