@@ -286,7 +286,7 @@ class Sharded:
         subprocess.run([OWN_PYTHON, HERE / "small_models.py", self.folder], check=True)
 
     def run(self, out, prefix, link=SLOW, kill_at=None):
-        """Returns the first step, and the mean time of those that were taken."""
+        """Returns the first step, and a mean step's time and bytes on the first host's link."""
         path, end_s, jobs = self.folder / f"{out}-{kill_at}.log", time.monotonic() + LIMIT_S, []
         words = [*prefix, OWN_PYTHON, str(HERE / "sharded_trainer.py"), self.kind, out, "48"]
         with Hosts([2, 2], **link) as hosts, path.open("a") as log:
@@ -304,25 +304,27 @@ class Sharded:
                 if f"after step {kill_at} " in path.read_text():
                     hosts.kill(1), hosts.kill(0)
                 time.sleep(0.1)
-        found = re.findall(r"after step (\d+) at ([\d.]+)", path.read_text())
+        found = re.findall(r"after step (\d+) at ([\d.]+) sent (\d+)", path.read_text())
         assert found and int(found[-1][0]) >= (kill_at or 47), f"see {path}"
         assert any(codes) == bool(kill_at), f"{codes}, see {path}"
-        return int(found[0][0]), (float(found[-1][1]) - float(found[0][1])) / (len(found) - 1)
+        _, step_s, sent = np.diff(np.array(found, float), axis=0).mean(axis=0)
+        return int(found[0][0]), step_s, sent
 
     def say(self, text):
         print(f"{self.kind}: {text}", flush=True)
 
     def resumes(self):
-        _, own_s = self.run("wrapped", self.WRAP, kill_at=28)
-        resumed_at, _ = self.run("wrapped", self.WRAP)
-        _, plain_s = self.run("plain", [], kill_at=3)
+        _, own_s, own_bytes = self.run("wrapped", self.WRAP, kill_at=28)
+        resumed_at, *_ = self.run("wrapped", self.WRAP)
+        _, plain_s, plain_bytes = self.run("plain", [], kill_at=3)
         state = json.loads((self.folder / "wrapped/checkpoint-48/trainer_state.json").read_text())
         losses = [round(entry["loss"], 2) for entry in state["log_history"]]
         self.say(f"{own_s:.2f} s for a step instead of {plain_s:.1f} s")
+        self.say(f"{own_bytes / 1e6:.2f} MB for a step instead of {plain_bytes / 1e6:.2f} MB")
         self.say(f"killed, and resumed after step {resumed_at}; losses {losses}")
         record_speedup(self.folder, own_s, plain_s)
         assert resumed_at == 16 and losses[-1] < losses[2] < losses[1]
-        assert share_of_bytes((self.folder / "wrapped-None.log").read_text()) < 1 / 5
+        assert 0 < own_bytes < plain_bytes / 5
 
     def learns(self):
         self.run("plain", [], {})

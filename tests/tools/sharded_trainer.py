@@ -6,6 +6,7 @@ import sys
 import time
 from pathlib import Path
 
+import psutil
 import torch
 from accelerate import DistributedType, PartialState
 from transformers import (
@@ -22,7 +23,9 @@ from transformers.trainer_utils import get_last_checkpoint
 class Times(TrainerCallback):
     def on_step_begin(self, args, state, control, **others):
         if state.is_world_process_zero:
-            print(f"after step {state.global_step} at {time.monotonic()}", flush=True)
+            links = psutil.net_io_counters(pernic=True)
+            sent = sum(link.bytes_sent for name, link in links.items() if name != "lo")
+            print(f"after step {state.global_step} at {time.monotonic()} sent {sent}", flush=True)
 
 
 kind, out, steps = sys.argv[1:]
