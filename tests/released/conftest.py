@@ -7,7 +7,7 @@ import pytest
 
 from support.pages import ROOT
 
-LAST_RELEASE = "93332172"
+LAST_RELEASE = "ff3498ac"
 
 
 @pytest.fixture(scope="module")

@@ -13,29 +13,8 @@ from support.pages import ROOT
 
 # The deliberate breaks, each with the beginning of its line in the changelog: names that are gone,
 # and tests of that release that fail.
-_PLACED = "give `allreduce` a codec with a method `at`"
-_RUN = "make a `telemetry.Run` yourself"
-REMOVED_NAMES = {
-    "localsgd.comm.codecs.at": _PLACED,
-    "localsgd.comm.codecs.at(way=)": _PLACED,
-    **{
-        f"localsgd.operations.telemetry.{function}({total}=)": _RUN
-        for function in ("Run", "Run.__init__")
-        for total in ("sent", "host_bytes", "waited_s")
-    },
-}
-_FINISHED = "start a finished job with `Checkpoints` again"
-_NEW = "compare the program of `localsgd new --torch` with an earlier one"
-_START = "tests/test_start_page.py::test_"
-_PAGES = "tests/with_torch/test_pages_with_torch.py::test_"
-_EXAMPLE = "tests/with_torch/test_post_local_example.py::test_"
-FAILING_TESTS = {
-    f"{_START}the_changed_program_resumes_with_the_same_bits": _FINISHED,
-    f"{_START}pages_and_example_show_the_programs_that_localsgd_new_writes": _NEW,
-    f"{_PAGES}the_quick_start_learns_and_resumes_in_its_last_epoch": _FINISHED,
-    f"{_EXAMPLE}it_resumes_within_an_epoch_bit_for_bit": _FINISHED,
-    f"{_EXAMPLE}plain_torch_loads_the_exported_checkpoint": _FINISHED,
-}
+REMOVED_NAMES = {}
+FAILING_TESTS = {}
 
 TESTS_OF_PAGES = [
     "tests/test_pages.py::test_program_runs",
