@@ -39,6 +39,18 @@ class Block:
     def copies(self) -> HostCopies:
         return HostCopies(self.params, self.places)
 
+    def plain_gradients(self) -> list[Tensor] | None:
+        """The gradients, if each is a dense tensor of its home's dtype, and repeats no element."""
+        gradients = [
+            grad
+            for param, dtype in zip(self.params, self.copies.dtypes, strict=True)
+            if type(grad := param.grad) is Tensor
+            and grad.layout is torch.strided
+            and grad.dtype is dtype
+            and 0 not in grad.stride()
+        ]
+        return gradients if len(gradients) == len(self.params) else None
+
     def note_complete(self, param: Tensor) -> None:
         """Call it in a parameter's hook, which runs on the stream that computes its gradient."""
         self.missing.discard(id(param))

@@ -92,6 +92,18 @@ def test_a_worker_that_skips_takes_the_mean_of_the_others() -> None:
     assert run_threads(3, body) == [[2.5] * 3] * 3
 
 
+def test_a_worker_that_skips_loses_the_gradients_that_the_others_do_not_have():
+    def body(comm):
+        model = Scaled()
+        stage = ours.GradientStage(model, averager_of(comm))
+        with stage.no_sync():
+            model(1.0 + comm.rank, ["abc", "b"][comm.rank]).backward()
+        stage.average(skip=comm.rank == 0)
+        return model.gradients()
+
+    assert run_threads(2, body) == [[None, 2.0, None]] * 2
+
+
 @pytest.mark.parametrize("size", [2, 3, 4])
 def test_synchronous_training_is_ddps(size: int) -> None:
     """Different data on every rank, momentum, clipping and micro-batches; ranks end bit-equal."""
