@@ -26,23 +26,42 @@ def outside_modes() -> Iterator[None]:
 
     Modes that only observe, such as profilers, stay active.
     """
-    fake = torch._C._unset_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE)
     try:
-        # The first leaves inference mode but records gradients; the second turns that off.
+        # Leaving inference mode turns the recording of gradients on, so it comes first.
         with (
-            _TORCH._functorch.pyfunctorch.temporarily_clear_interpreter_stack(),
-            torch.inference_mode(False),
+            _outside_owners() if _has_owner() else nullcontext(),
             torch.no_grad(),
             torch._C._DisableAutocast(),
         ):
             yield
     finally:
-        if fake is not None:
-            torch._C._set_dispatch_mode(fake)
         # Weights in autocast's cache may be outdated now.
         torch.clear_autocast_cache()
-        # Constructors connect and add their hooks in this block, whose end resets autograd's state.
+        # Constructors connect and add their hooks in this block, whose end may reset this flag.
         keep_hooks_in_thread()
+
+
+def _has_owner() -> bool:
+    """Whether new tensors would belong to a mode or to a transformation."""
+    return (
+        torch.is_inference_mode_enabled()
+        or torch._C._are_functorch_transforms_active()
+        or torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE) is not None
+    )
+
+
+@contextmanager
+def _outside_owners() -> Iterator[None]:
+    fake = torch._C._unset_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE)
+    try:
+        with (
+            _TORCH._functorch.pyfunctorch.temporarily_clear_interpreter_stack(),
+            torch.inference_mode(False),
+        ):
+            yield
+    finally:
+        if fake is not None:
+            torch._C._set_dispatch_mode(fake)
 
 
 def keep_hooks_in_thread() -> None:
@@ -56,12 +75,7 @@ def keep_hooks_in_thread() -> None:
 
 def outside_tensor_modes() -> AbstractContextManager[None]:
     """``outside_modes`` for code that only makes tensors; it costs little if no mode owns them."""
-    is_owned = (
-        torch.is_inference_mode_enabled()
-        or torch._C._are_functorch_transforms_active()
-        or torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE) is not None
-    )
-    return outside_modes() if is_owned else nullcontext()
+    return outside_modes() if _has_owner() else nullcontext()
 
 
 def owner_of(tensor: Tensor) -> str | None:
