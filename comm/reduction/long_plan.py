@@ -178,6 +178,8 @@ class LongPlan:
         return SharedValues(arrays, buffers, self.place, self.sum_dtypes[self.home], arithmetic)
 
     def weigh(self, weights: Sequence[float]) -> Weighing:
+        # A job has a tuple, and the ranks' headers give a list.
+        weights = tuple(weights)
         if self._last_weighing is not None and self._last_weighing[0] == weights:
             return self._last_weighing[1]
         topology = self.host.topology
