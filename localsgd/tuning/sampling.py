@@ -36,6 +36,9 @@ class Operations(Protocol):
     def norms(self, array: Values) -> Values:
         """The Euclidean norms along the last axis."""
 
+    def counts(self, array: Values) -> Values:
+        """The numbers of values along the last axis that are not 0."""
+
     def scaled(self, arrays: Sequence[Values], factors: Sequence[float]) -> Sequence[Values]:
         """Each array times its factor."""
 
@@ -67,6 +70,9 @@ class NumpyOperations:
 
     def norms(self, array: Array) -> Values:
         return np.linalg.norm(array, axis=-1)
+
+    def counts(self, array: Array) -> Values:
+        return np.count_nonzero(array, axis=-1)
 
     def scaled(self, arrays: Sequence[Array], factors: Sequence[float]) -> list[Array]:
         return [array * factor for array, factor in zip(arrays, factors, strict=True)]

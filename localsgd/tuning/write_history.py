@@ -33,12 +33,14 @@ class WriteHistory:
 
     Attributes:
         values: the sample after each tensor's last write, or else the first one.
+        is_blank: whether it has neither counted a step nor loaded a recent write.
     """
 
     def __init__(self, sample: Values, operations: Operations) -> None:
         self._ops = operations
         xp = operations.xp
         self.values = sample
+        self.is_blank = True
         # The step of the last write, and the steps since the one before; 0 if there was none.
         self._steps = xp.zeros_like(sample[:, 0], dtype=xp.int64)
         self._intervals = self._steps
@@ -46,6 +48,7 @@ class WriteHistory:
 
     def count_step(self, has_write: Values) -> None:
         """Notes whether the program has changed any tensor after a step, however little."""
+        self.is_blank = False
         self._recent_writes = self._ops.add(has_write, self._recent_writes, 1 - 1 / _HABIT_STEPS)
 
     @property
@@ -100,6 +103,7 @@ class WriteHistory:
         ops = self._ops
         self._steps = self._intervals = ops.xp.zeros_like(self._steps)
         self._recent_writes = ops.xp.full_like(self.values[0, 0], saved.get("recent", 0.0))
+        self.is_blank &= not saved.get("recent")
         last = saved.get("last", {})
         if last.keys().isdisjoint(names):
             return

@@ -115,8 +115,9 @@ class WriteWatch:
         if not self._ops.is_readable(change) or self._ops.xp.count_nonzero(change):
             return self._judge(before, change, step, period)
         self._checks += 1
-        self._write = self._write * _WRITE_MEMORY
-        self.history.count_step(self._no_write)
+        if not self.history.is_blank:
+            self._write = self._write * _WRITE_MEMORY
+            self.history.count_step(self._no_write)
         return None
 
     def _judge(self, before: Values, change: Values, step: int, period: int) -> Values:
@@ -124,7 +125,7 @@ class WriteWatch:
         ops = self._ops
         xp = ops.xp
         history = self.history
-        changed = xp.count_nonzero(change, 1)
+        changed = ops.counts(change)
         # On a GPU each operation is a launch, so those of one kind are taken together.
         vectors = xp.stack([change, self.sample, before, before - history.values])
         write, size, size_before, way = ops.norms(vectors)
@@ -198,7 +199,7 @@ class WriteWatch:
         xp = self._ops.xp
         changes = xp.stack(self._unmeasured)
         lengths = xp.nan_to_num(self._ops.norms(changes), nan=0, posinf=0)
-        for length, moved in zip(lengths, xp.count_nonzero(changes, 2), strict=True):
+        for length, moved in zip(lengths, self._ops.counts(changes), strict=True):
             self._step = xp.maximum(length, self._step / 2)
             self._moved = xp.where(moved > 0, moved, self._moved)
         self._unmeasured.clear()

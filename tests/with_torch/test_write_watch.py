@@ -43,3 +43,26 @@ def test_alarms_and_history_are_those_of_a_device(name, monkeypatch):
     monkeypatch.setattr(sampling, "is_readable", lambda tensor: False)
     monkeypatch.setattr(writes, "_MOST_UNMEASURED", 1)
     assert on_cpu == findings(WRITES[name])
+
+
+def test_a_loaded_habit_fades_in_steps_without_a_write():
+    tensors = [torch.ones(4)]
+    watch = sampling.watch_writes(sampling.Sampler(tensors), lambda: tensors, [False])
+    watch.history.load(["bias"], {"recent": 4.0})
+    assert watch.before_step(0, period=4) is None
+    assert watch.history.save(["bias"])["recent"] == 4 - 4 / 256
+
+
+def unaligned(count):
+    return torch.frombuffer(bytearray(4 * count + 1), dtype=torch.float32, offset=1).normal_()
+
+
+@pytest.mark.parametrize("make", [torch.randn, unaligned, lambda count: torch.randn(count).half()])
+def test_the_fast_sample_follows_tensors_that_get_other_memory(make):
+    torch.manual_seed(0)
+    # The allocator maps the large tensor far from the small ones.
+    tensors = [torch.randn(1), torch.randn(4000, 3000).T, torch.randn(100)[7:70], torch.randn(65)]
+    sampler = sampling.Sampler(tensors)
+    assert torch.equal(sampler.of_weights(tensors), sampler(tensors))
+    tensors[3].data = make(65)
+    assert torch.equal(sampler.of_weights(tensors), sampler(tensors))

@@ -8,7 +8,7 @@ from types import ModuleType
 import torch
 from torch import Tensor
 
-from localsgd.arrays.sampling import SAMPLES, rows_in, stride_in
+from localsgd.arrays.sampling import SAMPLES, stride_in
 from localsgd.comm.communicator import Array
 from localsgd.torch.device.host_sampler import HostSampler
 from localsgd.torch.device.transfers import to_device, to_host
@@ -44,12 +44,11 @@ class Sampler:
             repeats = SAMPLES / counts[:, 0]
         self._index, self.repeats = to_device([index, repeats], [self.device] * 2)
         self._on_host = HostSampler()
-        self._host_index = rows_in(tuple(map(Tensor.numel, tensors))).reshape(-1, SAMPLES)
 
     def of_weights(self, tensors: Sequence[Tensor]) -> Tensor:
         """As a call, but faster for tensors that usually keep their memory."""
         sample = self._on_host(tensors) if self.device.type == "cpu" else None
-        return self(tensors) if sample is None else torch.from_numpy(sample.take(self._host_index))
+        return self(tensors) if sample is None else torch.from_numpy(sample)
 
     def __call__(self, tensors: Sequence[Tensor]) -> Tensor:
         """A sample of shape ``(tensors, 64)`` in float32, of tensors laid out as the first ones."""
@@ -113,6 +112,10 @@ class TensorOperations:
 
     def norms(self, array: Tensor) -> Values:
         return torch.linalg.vector_norm(array, dim=-1)
+
+    def counts(self, array: Tensor) -> Values:
+        # On the CPU, ``count_nonzero`` takes seven times as long.
+        return torch.linalg.vector_norm(array, 0, dim=-1)
 
     def scaled(self, arrays: Sequence[Tensor], factors: Sequence[float]) -> Sequence[Tensor]:
         return torch._foreach_mul(list(arrays), factors)

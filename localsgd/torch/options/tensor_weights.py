@@ -109,16 +109,16 @@ class TensorWeights:
             return
         hand_back()
         tensors = [*map(local_of, self._sampled)]
-        # A small tensor counts as much as a large one.
-        rows = rows_in(tuple(map(Tensor.numel, tensors)))
         if (sample := self._on_host(tensors)) is None:
-            self._sample_in_torch(tensors, rows, receive)
+            self._sample_in_torch(tensors, receive)
         else:
             self.wait()
-            receive(sample[rows])
+            receive(sample.ravel())
 
     @outside_modes()
-    def _sample_in_torch(self, tensors: Sequence[Tensor], rows: Array, receive: _Receive) -> None:
+    def _sample_in_torch(self, tensors: Sequence[Tensor], receive: _Receive) -> None:
+        # A small tensor counts as much as a large one.
+        rows = rows_in(tuple(map(Tensor.numel, tensors)))
         sample = sample_of(tensors)
         if sample.is_cpu:
             self.wait()
