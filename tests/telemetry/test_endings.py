@@ -111,7 +111,7 @@ def test_a_replacement_measures_the_spread_and_writes_nothing(tmp_path, joins_fi
     copy = shutil.copytree(tmp_path / "a", tmp_path / "b")
     (found,) = read_runs(copy)
     assert [job.size for job in found.jobs] == [2]
-    assert state_of(copy) == f"finished; step {last}"
+    assert state_of(copy) == f"finished; step {last:,}"
 
 
 def test_the_option_lets_a_replacement_join(observed):
