@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import builtins
 import math
 import os
 import signal
@@ -15,9 +14,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from ..errors import RankFailure, RankSilent
+from ..support.exit_code import EXIT_CODES, Exit
 from ..support.patches import Feature, Function
 from ..waiting import Late, Monitor, Patience, Waiter, check_all, fail_all, leave_all
 from .mpi_library import FAULT_TOLERANT, MPI, RESPAWN, is_of_lost
@@ -117,7 +117,7 @@ def wait_at_the_end() -> None:
             Ending.has_lost = True
 
     def wait_for_all() -> None:
-        has_failed = Ending.code not in (0, _SAVED)
+        has_failed = Exit.code not in (0, _SAVED)
         end_s = time.monotonic() + _GRACE_S if has_failed else math.inf
         pending = list(_SHUTDOWNS)
         for shutdown in pending:
@@ -132,7 +132,7 @@ def wait_at_the_end() -> None:
             if not pending and not must_abort:
                 return True
             if time.monotonic() > end_s:
-                _fail(Ending.code)
+                _fail(Exit.code)
             time.sleep(_NAP_S)
             return False
 
@@ -181,7 +181,6 @@ class Ending:
     Attributes:
         has_lost: whether it has continued without lost processes.
         cannot_continue: whether it tried to, and failed.
-        code: its exit code, once the program has ended. ``localsgd run`` sets it, too.
         is_shown: whether ``localsgd run`` shows the error that ends it.
         has_aborted: whether it has asked MPI to end the job; MPICH returns from that.
         process: its number, which forked copies do not have.
@@ -189,7 +188,6 @@ class Ending:
     """
 
     has_lost = cannot_continue = is_shown = has_aborted = False
-    code = 0
     process, hook = os.getpid(), sys.__excepthook__
 
 
@@ -227,6 +225,7 @@ def end_the_job_on_errors() -> None:
     if is_alone or sys.excepthook is _report_and_abort:
         return
     _EXITS.use()
+    EXIT_CODES.use()
     _RUNNER.use()
     Ending.process, Ending.hook = os.getpid(), sys.excepthook
     sys.excepthook = _report_and_abort
@@ -235,38 +234,11 @@ def end_the_job_on_errors() -> None:
         threading._register_atexit(_abort_after_other_hook)  # type: ignore[attr-defined]
 
 
-@_EXITS.patch("sys", "exit")
-# ``python -S`` has neither.
-@_EXITS.patch("builtins", *(name for name in ("exit", "quit") if hasattr(builtins, name)))
-def _note_exit(original: Function, /, *args: Any, **kwargs: Any) -> None:
-    """Notes the exit code, which Python does not tell exit functions."""
-    try:
-        original(*args, **kwargs)
-    except SystemExit as leaving:
-        vars(leaving)["_localsgd"] = _Status(leaving.code)
-        raise
-
-
 @_RUNNER.patch("mpi4py.MPI", "_set_abort_status")
 def _note_abort(original: Function, status: int) -> None:
     """mpi4py aborts only after all exit functions, so ours must not wait for the other ranks."""
     original(status)
-    Ending.code = status
-
-
-class _Status:
-    """Is deleted with its ``SystemExit``; if no Python code runs then, that ends the program."""
-
-    def __init__(self, status: object) -> None:
-        self._code = status & 0xFF if isinstance(status, int) else int(status is not None)
-
-    def __del__(self) -> None:
-        if not sys.is_finalizing() and sys._getframe().f_back is None and _is_main_thread():
-            Ending.code = self._code
-
-
-def _is_main_thread() -> bool:
-    return threading.current_thread() is threading.main_thread()
+    Exit.code = status
 
 
 def _report_and_abort(

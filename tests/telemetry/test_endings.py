@@ -1,7 +1,10 @@
 """Telemetry of whole jobs: those that end by themselves, fail, resume or replace a worker."""
 
 import gc
+import os
 import shutil
+import subprocess
+import sys
 import time
 
 import numpy as np
@@ -61,6 +64,16 @@ def test_the_option_records_how_a_job_has_ended(tmp_path, case, state):
     folder = tmp_path / "runs"
     ended = run("run", "-n", "2", "--telemetry", str(folder), script(tmp_path, PROGRAM), case)
     assert state_of(folder) == f"{state}; step 10", ended.stderr
+
+
+@pytest.mark.parametrize(
+    ("case", "state"), [("ends", "finished"), ("exits", "ended by SystemExit")]
+)
+def test_the_exit_code_counts_also_without_mpi(tmp_path, case, state):
+    folder = tmp_path / "runs"
+    command = [sys.executable, "-c", f"import sys{PROGRAM}", case]
+    subprocess.run(command, env={**os.environ, FOLDER: str(folder)}, check=False)
+    assert state_of(folder) == f"{state}; step 10"
 
 
 def test_a_training_that_the_program_lets_go_has_finished(observed):

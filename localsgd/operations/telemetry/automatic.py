@@ -22,6 +22,7 @@ from weakref import ref
 from localsgd.arrays import Arena
 from localsgd.checks.folder_lock import FolderInUse, folder_at
 from localsgd.comm import NON_MEMBER, Communicator, all_ranks
+from localsgd.comm.support.exit_code import EXIT_CODES, Exit
 from localsgd.core.averager import ModelAverager
 from localsgd.core.listeners import WATCHERS, Kind, Listener
 from localsgd.operations.telemetry.recorder import Recorder, warn_unrecorded
@@ -34,7 +35,6 @@ _IDENTITY = ".training"
 _STARTED: Counter[str] = Counter()
 # The telemetry that is not closed yet, by its id, with its file.
 _OPEN: dict[int, tuple[ref[_LateTelemetry], Recorder | None]] = {}
-_MPI_ENDING = "localsgd.comm.transports.mpi_ending"
 
 
 class _LateTelemetry(Telemetry):
@@ -88,9 +88,7 @@ def _close_all_at_the_end() -> None:
         earlier_hook(kind, error, trace)
 
     def on_exit() -> None:
-        # Python does not tell exit functions the exit code, but the transport of MPI notes it.
-        mpi = sys.modules.get(_MPI_ENDING)
-        _close_all(SystemExit if mpi and mpi.Ending.code else None)
+        _close_all(SystemExit if Exit.code else None)
 
     sys.excepthook = on_error
     atexit.register(on_exit)
@@ -168,6 +166,8 @@ def _new_folder(folder: Path, identity: str) -> str:
 
 def observe_all() -> None:
     """Records every averager that is created from now on."""
+    # At once, since ``sys.exit(main())`` looks the function up before it trains.
+    EXIT_CODES.use()
     WATCHERS.append(_observe)
 
 
