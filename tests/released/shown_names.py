@@ -4,6 +4,7 @@ A name counts as shown if it is a word in a page's code or in an example.
 """
 
 import inspect
+import os
 import re
 from importlib import import_module
 from pathlib import Path
@@ -43,6 +44,8 @@ def print_with_arguments(path, value, words):
 
 
 def main():
+    # By default, importing ``localsgd.keras`` would need TensorFlow.
+    os.environ["KERAS_BACKEND"] = "torch"
     words = shown_words()
     for package in re.findall(r"reference/(localsgd[\w.]*)\.md", Path("mkdocs.yml").read_text()):
         module = import_module(package)
