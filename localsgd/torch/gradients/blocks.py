@@ -43,10 +43,10 @@ class Block:
         """The gradients, if each is a dense tensor of its home's dtype, and repeats no element."""
         gradients = [
             grad
-            for param, dtype in zip(self.params, self.copies.dtypes, strict=True)
+            for param, home in zip(self.params, self.copies.homes, strict=True)
             if type(grad := param.grad) is Tensor
             and grad.layout is torch.strided
-            and grad.dtype is dtype
+            and grad.dtype is home.dtype
             and 0 not in grad.stride()
         ]
         return gradients if len(gradients) == len(self.params) else None

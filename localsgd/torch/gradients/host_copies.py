@@ -31,14 +31,12 @@ class HostCopies:
 
     Attributes:
         homes: the memory of each gradient in the arena, in the form of its parameter.
-        dtypes: theirs.
     """
 
     def __init__(self, params: Sequence[Tensor], places: Sequence[Place]) -> None:
         """The places must follow each other in one arena."""
         pairs = zip(params, places, strict=True)
         self.homes = [without_padding(param, place.gradient()) for param, place in pairs]
-        self.dtypes = [home.dtype for home in self.homes]
         self._flat = places[0].arena.grad.flat
         self._runs = [*_runs_of(self.homes, places)]
 
